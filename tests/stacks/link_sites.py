@@ -53,7 +53,7 @@ class Site(Mesh):
         self.internet = internet
         self.public_address = f"{internet.subnet}.{number}"
 
-    def start(self, listens=False):
+    def start(self, listens=False, gateway_binary=STARLING):
         self.internet.connect_router(self.switch, self.public_address)
         self.switch.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
         self.switch.run("nft", "-f", "-", stdin="""
@@ -65,7 +65,7 @@ class Site(Mesh):
             }
         """)
 
-        self.gateways = [self.add(name, ["*/*"]) for name in GATEWAYS]
+        self.gateways = [self.add(name, ["*/*"], binary=gateway_binary) for name in GATEWAYS]
         for gateway in self.gateways:
             gateway.ip(f"route add default via {self.switch.address}")
             gateway.write("/etc/resolv.conf", f"nameserver {self.internet.switch.address}\n")

@@ -12,8 +12,10 @@ import signal
 import socket
 import sys
 import time
+from pathlib import Path
 
 import link_programs
+import psycopg2
 import pytest
 from link_clients import Load, call, connect, send
 from link_sites import GATEWAYS, LINK_PORT, PUBLIC_NAME, ROUND_TRIP, Internet, Site
@@ -35,6 +37,7 @@ SERVICES = {
 SHARED = [service for service in SERVICES if service != "billing.shop"]
 ORDERS = "orders.shop-at-west"
 MAX_ATTEMPTS = 3
+POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"))
 
 
 def link_to(other, imports=SHARED, exports=SHARED, callers=("front.shop",)):
@@ -135,14 +138,30 @@ def assert_echoes(connection):
         assert reader.read(len(data)) == data
 
 
+def take_over(host):
+    """Returns once the retired process has exited."""
+    retired = host.programs.pop("agent")
+    host.start("agent", "starling", "agent", "--take-over")
+    assert retired.wait(MAX_WAIT_SECONDS) == 0
+
+
+def carriers(near, far):
+    return {carrier for gateway in report(near.front, "links", far.name)[0]["gateways"] for carrier in gateway["carriers"]}
+
+
 @pytest.fixture(scope="module")
 def released():
     return run(ROOT / "tests/compat/released", "ed47b281", timeout=INSTALL_TIMEOUT).strip()
 
 
 @pytest.fixture(scope="module")
-def internet(tmp_path_factory, released):
-    """Depends on `released`, whose build needs the network of the machine."""
+def released_gateway():
+    return run(ROOT / "tests/compat/released", "cbb3dd22", timeout=INSTALL_TIMEOUT).strip()
+
+
+@pytest.fixture(scope="module")
+def internet(tmp_path_factory, released, released_gateway):
+    """Depends on the released versions, whose build needs the network of the machine."""
     install_packages("dnsmasq-base")
     with Internet(tmp_path_factory.mktemp("links")) as internet:
         yield internet
@@ -353,6 +372,40 @@ class TestChanges:
             assert not load.failures()
             assert_no_get_failed_and_no_post_ran_twice(load, site)
 
+    def test_postgres_keeps_a_transaction_and_a_listener_while_all_hosts_are_taken_over(self, west, east):
+        database = west.add("db", ["db.shop"])
+        database.write("/etc/starling/conf.d/db.toml", '[[service]]\nname = "db.shop"\naddress = "127.0.0.1:5432"\nprotocol = "tcp"')
+        database.run("install", "-d", "-o", "postgres", "/var/lib/db", "/run/postgresql")
+        database.run(POSTGRES / "initdb", "--auth=trust", "--no-sync", "/var/lib/db", user="postgres")
+        database.start("postgres", POSTGRES / "postgres", "-D", "/var/lib/db", user="postgres")
+        database.start_agent()
+        west.apply(link_to(east, exports=[*SHARED, "db.shop"]))
+        east.apply(link_to(west, imports=[*SHARED, "db.shop"]))
+        east.front.wait_for_endpoints("db.shop-at-west", ready=2)
+
+        def session():
+            with east.front.network():
+                return psycopg2.connect(host="db.shop-at-west.mesh", user="postgres", connect_timeout=MAX_WAIT_SECONDS)
+
+        with contextlib.closing(until("PostgreSQL responds", session, psycopg2.OperationalError)) as writer, contextlib.closing(session()) as listener:
+            listener.autocommit = True
+            listener.cursor().execute("LISTEN upgrades")
+            cursor = writer.cursor()
+            cursor.execute("CREATE TABLE upgraded (host text)")
+
+            hosts = [east.front, *east.gateways, *west.gateways, database]
+            with Load(east.front, ORDERS) as load:
+                for host in hosts:
+                    take_over(host)
+                    cursor.execute("INSERT INTO upgraded VALUES (%s)", [host.name])
+
+            cursor.execute("SELECT pg_notify('upgrades', count(*)::text) FROM upgraded")
+            writer.commit()
+            until("the notification arrives", lambda: listener.poll() or listener.notifies)
+
+        assert [notification.payload for notification in listener.notifies] == [str(len(hosts))]
+        assert not load.failures()
+
     def test_tcp_connections_survive_the_renewal_of_all_gateway_certificates(self, west, east):
         with echo_connection(east, west) as outward, echo_connection(west, east) as inward, Load(east.front, ORDERS) as load:
             for gateway in west.gateways + east.gateways:
@@ -476,6 +529,16 @@ class TestFailures:
             wait_for_link(*direction)
             assert_echoes(connection)
 
+    def test_cut_of_twenty_seconds_fails_no_request(self, west, east):
+        with Load(east.front, ORDERS) as outward, Load(west.front, "orders.shop-at-east") as inward:
+            with east.cut():
+                outward.run_for(20)
+            wait_for_link(west, east)
+
+        for load, site in (outward, west), (inward, east):
+            assert not load.failures()
+            assert_no_get_failed_and_no_post_ran_twice(load, site)
+
     def test_open_connection_survives_a_smaller_mtu_without_icmp(self, west, east):
         """submariner-io/submariner#1774"""
         with echo_connection(east, west) as connection, west.small_mtu(), east.small_mtu():
@@ -483,7 +546,7 @@ class TestFailures:
             assert_echoes(connection)
             print(f"\nsmaller MTU: the first echo took {time.monotonic() - start:.1f} s")
 
-    def test_link_uses_tcp_while_udp_is_blocked(self, west, east):
+    def test_link_uses_tcp_only_while_udp_is_blocked(self, west, east):
         def connected_addresses(gateway):
             return {line.split()[-1] for line in gateway.run("ss", "-Htn", "state", "established", f"dport = :{LINK_PORT}").splitlines()}
 
@@ -496,6 +559,9 @@ class TestFailures:
                 with echo_connection(near, far), Load(near.front, f"orders.shop-at-{far.name}") as load:
                     load.run_for(1)
                 assert not load.failures()
+            until("`links` shows it", lambda: carriers(east, west) == {"tcp"})
+
+        until("the link is back on QUIC", lambda: carriers(east, west) == {"quic"})
 
     def test_link_reconnects_after_roots_are_replaced_before_and_during_a_cut(self, west, east):
         """hashicorp/consul#15243"""
@@ -581,6 +647,20 @@ class TestReleased:
             load.run_for(3)
             load.wait_for_gets()
         assert_no_get_failed_and_no_post_ran_twice(load, west)
+
+    def test_released_gateways_carry_calls_in_both_directions(self, internet, west, east, released_gateway):
+        with Site("south", internet, 40) as south:
+            south.start(gateway_binary=released_gateway)
+            south.add_server("a", SERVICES)
+            south.apply(link_to(west))
+
+            with west.applied(link_to(south)):
+                wait_for_link(west, south)
+                for near, far in (south, west), (west, south):
+                    with echo_connection(near, far) as connection, Load(near.front, f"orders.shop-at-{far.name}") as load:
+                        load.run_for(3)
+                        assert_echoes(connection)
+                    assert not load.failures()
 
     def test_mesh_without_links_has_no_more_sockets_than_the_release(self, tmp_path, released):
         def sockets(binary, name):

@@ -195,6 +195,7 @@ impl Checker {
         reports.extend(
             links.iter().flat_map(|link| links::check(link, &self.state.config.load().node.name, &view.services)),
         );
+        reports.extend(links::refusing_backends(&self.state, &self.mesh_view).await);
         let homes = home_reports::all(&self.registry);
         reports.extend(databases::check(
             &homes,

@@ -3,8 +3,10 @@
 //! A link connects this mesh to another one, the partner. A gateway is a node that carries the calls of a link.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
+use starling_config::Config;
 use starling_documents::{Document, MeshLink};
 use starling_gossip::{Member, State as GossipState};
 use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, NodeLinks};
@@ -70,17 +72,18 @@ fn listed_gateway(state: &State, link: &MeshLink, member: &Member) -> GatewayRep
 
 /// The links for which this node is a gateway.
 pub(crate) fn served(state: &State, registry: &Registry, caller: Option<&ServiceName>) -> NodeLinks {
-    let has_port = state.config.load().mesh.link_port.is_some();
+    let config = state.config.load();
     let mut refusals = registry.refusals();
     refusals.retain(|refusal| refusal.source == InstanceSource::Links);
 
-    let links = state.gateway.links();
-    NodeLinks {
-        served: links.iter().map(|link| (link.name.to_string(), status(link, has_port, &refusals, caller))).collect(),
-    }
+    let report = |link: &Arc<ServedLink>| {
+        let status = status(link, &config, &refusals, caller);
+        (link.name.to_string(), GatewayStatus { drained: state.gateway.is_drained(), ..status })
+    };
+    NodeLinks { served: state.gateway.links().iter().map(report).collect() }
 }
 
-fn status(link: &ServedLink, has_port: bool, refusals: &[Refusal], caller: Option<&ServiceName>) -> GatewayStatus {
+fn status(link: &ServedLink, config: &Config, refusals: &[Refusal], caller: Option<&ServiceName>) -> GatewayStatus {
     let terms = link.terms();
     let (lost, live): (Vec<_>, Vec<_>) =
         link.link.sessions.borrow().iter().cloned().partition(|session| session.is_lost());
@@ -91,12 +94,12 @@ fn status(link: &ServedLink, has_port: bool, refusals: &[Refusal], caller: Optio
         Some(LinkProblem::new("an injected fault cuts it", "`starling chaos list` shows it"))
     } else if live.is_empty() {
         errors.extend(lost.iter().map(|session| (peer(session), LinkError::Silent)));
-        Some(outage(&terms, has_port, &errors))
+        Some(outage(&terms, config, &errors))
     } else {
         // Report only dialed addresses that have no session. A peer that has dialed this node may be gone for good.
         let connected: Vec<_> = live.iter().filter_map(|session| Some(session.dialed?.to_string())).collect();
         errors.retain(|peer, _| is_address(peer) && !connected.contains(peer));
-        main_error(&errors)
+        main_error(&errors, config)
     };
 
     let partner = if live.is_empty() { None } else { terms.partner.as_ref() };
@@ -120,8 +123,13 @@ fn status(link: &ServedLink, has_port: bool, refusals: &[Refusal], caller: Optio
         lists_caller: None,
     };
 
+    let best_phase = live.iter().map(|session| session.phase()).min();
+    let preferred = live.iter().filter(|session| Some(session.phase()) == best_phase);
     GatewayStatus {
-        peers: live.iter().map(peer).collect::<BTreeSet<_>>().into_iter().collect(),
+        peers: distinct(live.iter().map(peer)),
+        carriers: distinct(preferred.map(|session| session.connection.protocol().to_string())),
+        drained: false,
+        drained_peers: distinct(live.iter().filter(|session| session.status.lock().drained).map(peer)),
         rtt: live.iter().map(|session| session.connection.rtt()).min().map(|rtt| rtt.as_secs_f64()),
         problem,
         imports: terms.own.imports.iter().map(import).collect(),
@@ -129,16 +137,20 @@ fn status(link: &ServedLink, has_port: bool, refusals: &[Refusal], caller: Optio
     }
 }
 
+fn distinct(names: impl Iterator<Item = String>) -> Vec<String> {
+    names.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
 /// Why a gateway has no session.
-fn outage(terms: &Terms, has_port: bool, errors: &BTreeMap<String, LinkError>) -> LinkProblem {
+fn outage(terms: &Terms, config: &Config, errors: &BTreeMap<String, LinkError>) -> LinkProblem {
     let waits = terms.own.dial.is_empty();
     let hint = "one mesh needs mesh.link_port on its gateways, and the other their addresses in spec.dial";
 
-    if waits && !has_port {
+    if waits && config.mesh.link_port.is_none() {
         LinkProblem::new("the gateway neither dials nor has mesh.link_port", hint)
     } else if waits && terms.partner.as_ref().is_some_and(|partner| partner.dial.is_empty()) {
         LinkProblem::new("neither mesh dials", hint)
-    } else if let Some(problem) = main_error(errors) {
+    } else if let Some(problem) = main_error(errors, config) {
         problem
     } else if waits {
         let hint = "the other mesh needs a MeshLink with this gateway in spec.dial; compare both fingerprints, and run `starling check` there";
@@ -150,10 +162,20 @@ fn outage(terms: &Terms, has_port: bool, errors: &BTreeMap<String, LinkError>) -
 
 /// Picks the error to report. Errors of dialed addresses come first, because they are current. Then a refusal comes before
 /// a network error, because it says more.
-fn main_error(errors: &BTreeMap<String, LinkError>) -> Option<LinkProblem> {
+fn main_error(errors: &BTreeMap<String, LinkError>, config: &Config) -> Option<LinkProblem> {
     let is_network_error =
         |error: &LinkError| matches!(error, LinkError::Connect(_) | LinkError::Silent | LinkError::Closed);
     let (peer, error) = errors.iter().min_by_key(|(peer, error)| (!is_address(peer), is_network_error(error)))?;
+
+    if is_network_error(error)
+        && let Some(source) = other_source(peer, config.mesh.link_bind)
+    {
+        let hint = format!(
+            "this host reaches that address from {source}, but dials from {}: set mesh.link_bind; or is the other gateway down?",
+            config.mesh.link_bind
+        );
+        return Some(LinkProblem::new(format!("{peer}: {error}"), hint));
+    }
 
     let hint = match error {
         LinkError::Unresolved => "correct spec.dial, or the DNS record",
@@ -170,6 +192,20 @@ fn main_error(errors: &BTreeMap<String, LinkError>) -> Option<LinkProblem> {
     };
     let subject = if is_address(peer) { "" } else { "the last connection from " };
     Some(LinkProblem::new(format!("{subject}{peer}: {error}"), hint))
+}
+
+/// The address from which this host's routes reach `peer`, if `bind` is another one.
+fn other_source(peer: &str, bind: IpAddr) -> Option<IpAddr> {
+    let peer: SocketAddr = peer.parse().ok()?;
+    if bind.is_unspecified() || peer.ip().is_loopback() {
+        return None;
+    }
+
+    // Connecting a UDP socket sends nothing.
+    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip()).filter(|source| *source != bind)
 }
 
 /// Whether a key of the errors is a dialed address, and not the name of a node that dialed this one. Node names have no

@@ -9,10 +9,10 @@ use starling_documents::Store;
 use starling_policy::{Call, Decision, Reason};
 use starling_proto::{InstanceName, ServiceName};
 use starling_quota::{Limit, QUOTA_KIND, Quota};
-use starling_routes::{Arrival, Authorizer, Rule};
+use starling_routes::{Arrival, Authorizer, Rule, is_transit};
 
 use crate::BackendReport;
-use crate::links::{is_transit, links_of};
+use crate::links::links_of;
 
 /// The result of a call at all backends that may serve it.
 pub struct Explanation {

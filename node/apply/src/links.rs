@@ -11,6 +11,7 @@ use starling_admin::{MemberReport, MemberState};
 use starling_documents::{MeshLink, Store};
 use starling_manifest::Manifest;
 use starling_proto::{Finding, MAX_OFFERS, ServiceName, joined, node_list};
+use starling_routes::origin;
 
 pub use self::references::LinkReferences;
 
@@ -19,16 +20,6 @@ pub fn links_of(store: Option<&Store>, manifests: &[Manifest]) -> Vec<MeshLink> 
     let new = || manifests.iter().filter_map(Manifest::link);
     let stored = store.into_iter().flat_map(MeshLink::all).filter_map(|(_, link)| link.ok());
     stored.filter(|old| new().all(|link| link.name != old.name)).chain(new().cloned()).collect()
-}
-
-/// Finds the link that an import or a foreign caller comes from. Also returns the name that `local` has in the other mesh.
-pub fn origin<'l>(links: &'l [MeshLink], local: &ServiceName) -> Option<(&'l MeshLink, ServiceName)> {
-    links.iter().find_map(|link| Some((link, link.name.foreign_name(local)?)))
-}
-
-/// Whether a call would cross a second link.
-pub fn is_transit(links: &[MeshLink], caller: Option<&ServiceName>, service: &ServiceName) -> bool {
-    caller.is_some_and(|caller| origin(links, caller).is_some()) && origin(links, service).is_some()
 }
 
 /// The mesh that links are applied to.
@@ -101,9 +92,15 @@ impl LinkReview<'_> {
         Ok(())
     }
 
-    /// Gateways and exports that the mesh does not have yet.
+    /// Another fingerprint than before, and gateways and exports that the mesh does not have yet.
     pub fn warnings(&self, link: &MeshLink) -> Vec<Finding> {
         let mut found = Vec::new();
+        let stored = links_of(Some(self.store), &[]);
+        if let Some(old) = stored.iter().find(|old| old.name == link.name && old.fingerprint != link.fingerprint) {
+            let cause = format!("{} now names another mesh, so its connections and imports end", link.name);
+            let hint = format!("a mesh keeps its fingerprint for life; until now, this link had {}", old.fingerprint);
+            found.push(Finding::warning_at("spec.fingerprint", cause, hint));
+        }
         if self.members.is_empty() {
             return found;
         }

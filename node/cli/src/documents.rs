@@ -8,7 +8,7 @@ pub(crate) mod file;
 pub(crate) mod get;
 pub(crate) mod history;
 pub(crate) mod homes;
-mod links;
+pub(crate) mod links;
 pub(crate) mod name;
 pub(crate) mod sign;
 pub(crate) mod source;

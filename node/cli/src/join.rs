@@ -12,7 +12,8 @@ use clap::Args;
 use jiff::Timestamp;
 use rand::seq::IteratorRandom;
 use serde_json::json;
-use starling_apply::verified_documents;
+use starling_apply::links::links_of;
+use starling_apply::{store_of, verified_documents};
 use starling_config::default::{self, IDENTITY_DIR};
 use starling_config::{Config, Host};
 use starling_documents::{Hash, Store};
@@ -204,9 +205,17 @@ async fn refuse_loss_of_services(global: &Global, token: &JoinToken, identity: &
     let granted = ServicePatterns::from(token.grant().services.clone());
     setup::require_package()?.check_certificate(name, &granted, true)?;
 
-    let ports = global.agent_client().ports().await.unwrap_or_default();
+    let client = global.agent_client();
+    let ports = client.ports().await.unwrap_or_default();
     let own = ports.iter().filter(|port| port.node == name && !granted.matches(&port.service));
-    let lost: BTreeSet<_> = own.map(|port| &port.service).collect();
+    let mut lost: BTreeSet<_> = own.map(|port| port.service.to_string()).collect();
+
+    let store = client.signed_documents().await.ok().and_then(|documents| store_of(&documents).ok());
+    for link in links_of(store.as_ref(), &[]) {
+        if link.is_gateway(name, identity.services()) && !link.is_gateway(name, &granted) {
+            lost.insert(format!("the link {} ({})", link.name, link.name.pattern().short()));
+        }
+    }
     if lost.is_empty() {
         return Ok(());
     }

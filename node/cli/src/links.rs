@@ -3,8 +3,11 @@
 use clap::Args;
 use serde::Serialize;
 use starling_admin::ClientError;
-use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService};
-use starling_proto::{joined, node_list};
+use starling_history::{
+    GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, UNKNOWN, listed_imports,
+};
+use starling_proto::{ServiceName, joined, node_list};
+use starling_routes::LinkTerms;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
@@ -27,11 +30,12 @@ const LINKS: Listing<Row> = Listing {
     columns: &[
         column("LINK", |row| row.link.clone()),
         column("GATEWAY", |row| row.gateway.node.clone()),
-        column("PEERS", |row| joined(&row.gateway.status.peers)),
+        column("PEERS", |row| peers(&row.gateway.status)),
+        column("CARRIER", |row| joined(&row.gateway.status.carriers)),
         column("RTT", |row| millis(row.gateway.status.rtt)),
         column("IMPORTS", |row| row.readiness(&row.gateway.status.imports)),
         column("EXPORTS", |row| row.readiness(&row.gateway.status.exports)),
-        column("STATE", |row| state_text(&row.gateway.state, row.gateway.status.problem.as_ref())),
+        column("STATE", |row| gateway_state(&row.gateway)),
         wide_column("NOT READY", |row| unready(&row.gateway.status)),
     ],
     name: |row| row.link.clone(),
@@ -48,6 +52,17 @@ impl Row {
     }
 }
 
+fn peers(status: &GatewayStatus) -> String {
+    let label =
+        |peer: &String| if status.drained_peers.contains(peer) { format!("{peer} (drained)") } else { peer.clone() };
+    joined(status.peers.iter().map(label))
+}
+
+fn gateway_state(GatewayReport { state, status, .. }: &GatewayReport) -> String {
+    let text = state_text(state, status.problem.as_ref());
+    if status.drained { format!("drained, {text}") } else { text }
+}
+
 fn unready(status: &GatewayStatus) -> String {
     let all = status.imports.iter().chain(&status.exports);
     node_list(all.filter_map(|linked| Some(format!("{} ({})", linked.service, linked.problem.as_ref()?.cause))))
@@ -58,6 +73,14 @@ pub(super) fn state_text(state: &LinkState, problem: Option<&LinkProblem>) -> St
         Some(problem) if *state != LinkState::Up => format!("{state}: {}", problem.cause),
         _ => state.to_string(),
     }
+}
+
+/// Asks the gateways about their links, and tells `terms` which imports list this caller.
+pub(crate) async fn ask_about(global: &Global, caller: Option<&ServiceName>, terms: &mut LinkTerms) -> Vec<LinkReport> {
+    let unknown = UNKNOWN.parse().expect("a valid name");
+    let reports = global.client().links_for(caller.unwrap_or(&unknown)).await.unwrap_or_default();
+    terms.learn(caller, listed_imports(&reports));
+    reports
 }
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! `starling plan`: how new policies, routes and quotas would decide the calls of the last hour.
+//! `starling plan`: how new policies, routes, links and quotas would decide the calls of the last hour.
 //!
 //! Nodes record each kind of call that they have served. This command replays those calls against the documents before and
 //! after the change. A "pinned" call has addressed one instance, so no route applies to it.
@@ -6,6 +6,7 @@
 mod calls;
 pub(crate) mod denials;
 mod label;
+pub(crate) mod links;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use starling_proto::Finding;
 use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, Rule};
 
 use self::calls::{Change, LISTING, compare, compare_direct, merge, reports};
+use self::links::LinkChange;
 use crate::args::{Global, path};
 use crate::documents::file::read;
 use crate::documents::homes;
@@ -39,7 +41,7 @@ const LAST_CALL_ERROR: Duration = Duration::from_mins(2);
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").args(["file", "default", "ports", "label"]).required(true).multiple(true))]
 pub(super) struct Arguments {
-    /// File or directory with policies, routes, quotas or homes in YAML or JSON; `-` reads stdin; repeatable
+    /// File or directory with policies, routes, links, quotas or homes in YAML or JSON; `-` reads stdin; repeatable
     #[arg(short, long, value_name = "FILE", value_parser = path())]
     file: Vec<PathBuf>,
     #[command(flatten)]
@@ -127,7 +129,9 @@ async fn plan_decisions(
 
     let routes: Vec<_> =
         manifests.iter().filter_map(|manifest| Some((manifest, manifest.route(store, None)?))).collect();
-    review(global, &store.without(pruned), manifests, &routes).await?;
+    let remaining = store.without(pruned);
+    crate::documents::links::review(global, &remaining, manifests).await?;
+    review(global, &remaining, manifests, &routes).await?;
     if let Some(namespaces) = global.remote_key.as_ref().and_then(|key| store.readable_namespaces(key.0.public_key()))
         && !namespaces.is_empty()
     {
@@ -143,10 +147,13 @@ async fn plan_decisions(
         calls.retain(|call| call.last + LAST_CALL_ERROR >= start);
     }
 
-    let mut changes = compare(before, after, &calls);
+    let links = LinkChange::load(global, proposal, &calls).await;
+    links.warn(proposal, &calls);
+    let mut changes = compare(before, after, &links, &calls);
     changes.extend(direct_calls.iter().filter_map(|call| compare_direct(before.policies(), after.policies(), call)));
     let denied = changes.iter().filter(|change| change.is_denial()).count();
-    let mut summary = format!("{} of calls, {denied} would be denied", counted(calls.len() + direct_calls.len(), "kind"));
+    let mut summary =
+        format!("{} of calls, {denied} would be denied", counted(calls.len() + direct_calls.len(), "kind"));
 
     let pruned_routes = pruned.iter().filter(|name| [HTTP_ROUTE, GRPC_ROUTE].contains(&&*name.kind));
     let names: Vec<_> = routes.iter().map(|(_, route)| &route.name).chain(pruned_routes).cloned().collect();

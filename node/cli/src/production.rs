@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use starling_admin::{CheckReport, Client, ClientError, ExposureReport, HomeReport, MemberReport};
+use starling_apply::links::links_of;
 use starling_apply::store_of;
-use starling_documents::{DefaultAction, MeshSpec};
-use starling_proto::{NodeId, POD_SUFFIX, ServicePattern, joined, short_list};
+use starling_documents::{DefaultAction, MeshLink, MeshSpec};
+use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, joined, short_list};
+use starling_routes::origin;
 
 use crate::args::Global;
 use crate::members::{is_up, query_members};
@@ -17,10 +19,11 @@ const MAX_NAMES: usize = 10;
 /// The state of the mesh that the checks evaluate.
 struct Facts {
     mesh: Option<MeshSpec>,
+    links: Vec<MeshLink>,
     /// The members that are not revoked.
     members: Vec<MemberReport>,
     /// The services that each node offers.
-    offered: BTreeSet<(String, String)>,
+    offered: BTreeSet<(String, ServiceName)>,
     /// The report of each host that is up, or why there is none.
     hosts: Vec<(String, Result<ExposureReport, NoReport>)>,
 }
@@ -45,8 +48,9 @@ pub(super) async fn check(global: &Global) -> Result<Vec<CheckReport>, ClientErr
     };
 
     let facts = Facts {
+        links: links_of(store.as_ref(), &[]),
         mesh: store.and_then(|store| Some(store.mesh()?.spec.clone())),
-        offered: ports.into_iter().map(|port| (port.node, port.service.to_string())).collect(),
+        offered: ports.into_iter().map(|port| (port.node, port.service)).collect(),
         hosts: query_hosts(global, &client, &members).await,
         members,
     };
@@ -155,8 +159,12 @@ fn rights(facts: &Facts) -> Steps {
     };
 
     let step = |MemberReport { name, .. }: &MemberReport| {
-        let own = facts.offered.iter().filter(|(node, _)| node == name);
-        let options: Vec<String> = own.map(|(_, service)| format!("--service {service}")).collect();
+        // A gateway needs the whole pattern of each of its links, which covers the imports.
+        let own =
+            facts.offered.iter().filter(|(node, service)| node == name && origin(&facts.links, service).is_none());
+        let mut options: Vec<String> = own.map(|(_, service)| format!("--service {service}")).collect();
+        let links = facts.links.iter().filter(|link| link.lists_gateway(name));
+        options.extend(links.map(|link| format!("--service '{}'", link.name.pattern().short())));
         let options = if options.is_empty() { "--service SERVICE".to_owned() } else { options.join(" ") };
         // An older version would keep its present certificate, so the host must be upgraded first.
         let is_old = facts.hosts.iter().any(|(host, report)| host == name && *report == Err(NoReport::TooOld));

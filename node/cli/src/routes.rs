@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use starling_admin::{CallReport, MemberReport, MemberState, SettingReport};
-use starling_apply::links::is_transit;
 use starling_apply::{BackendReport, Instances, destination, parent_port, share, table_of};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, MeshLink, Store, TrialDocument};
@@ -13,7 +12,9 @@ use starling_manifest::Manifest;
 use starling_proto::{
     Finding, HeaderList, LinkName, Protocol, RouteSettings, ServiceName, duration, nearest, node_list,
 };
-use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side};
+use starling_routes::{
+    Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side, is_transit,
+};
 
 use crate::args::Global;
 use crate::documents::file::{refusal, warn};

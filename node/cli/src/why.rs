@@ -9,13 +9,13 @@ use clap::Args;
 use http::{HeaderName, HeaderValue};
 use serde_json::json;
 use starling_admin::{ClientError, EndpointReport, SettingReport, WhyReport};
-use starling_apply::links::{links_of, origin};
+use starling_apply::links::links_of;
 use starling_apply::{Explanation, authorizer, offered_ports, store_with_trials, table_of};
 use starling_config::default;
-use starling_documents::{MeshLink, Store};
+use starling_documents::Store;
 use starling_policy::Call;
 use starling_proto::{HeaderList, Known, MeshName, ONLY_PODS_LABEL, POD_LABEL, POD_SUFFIX, Protocol, ServiceName};
-use starling_routes::{Request, RouteTable, ServiceRoutes};
+use starling_routes::{LinkTerms, Request, RouteTable, ServiceRoutes, origin};
 
 use self::crossing::Crossing;
 use self::request::{PodIpDecision, Pods, Quotas, RequestExplanation, Routing};
@@ -99,19 +99,20 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         report => report.map(|report| (service.clone(), Some(report))),
     };
     let (service, report) = look_up(&arguments.name.service, find).await?;
-    let crossing = Crossing::load(global, arguments.from.as_ref(), &service, is_request).await;
+    let mut terms = LinkTerms::new(links.clone());
+    let crossing = Crossing::load(global, arguments.from.as_ref(), &service, is_request, &mut terms).await;
 
     if is_request {
         let trials = documents.as_ref().map_or(&[][..], |documents| &documents.trials);
         print_trials(trials, |name| name.namespace == service.namespace() || name.namespace.is_empty());
-        if let Some(reason) = crossing::denial(&links, arguments.from.as_ref(), &service, crossing.as_ref()) {
+        if let Some(reason) = terms.denial((arguments.from.as_ref(), &service)) {
             let explanation = RequestExplanation { reason, link: crossing, ..RequestExplanation::default() };
             // A denial by a link always has this key, even if no gateway has reported the link.
             let mut value = explanation.to_value();
             value["link"] = json!(explanation.link);
             return print_result(global.output, explanation.verdict(), &value, &explanation.rows());
         }
-        return explain_request(global, &service, arguments, store.as_ref(), &table, &links, crossing).await;
+        return explain_request(global, &service, arguments, store.as_ref(), &table, terms, crossing).await;
     }
 
     let link_rows = crossing.as_ref().map(Crossing::rows).unwrap_or_default();
@@ -178,7 +179,7 @@ async fn explain_request(
     arguments: &Arguments,
     store: Option<&Store>,
     table: &RouteTable,
-    links: &[MeshLink],
+    mut terms: LinkTerms,
     crossing: Option<Crossing>,
 ) -> Result<(), Failure> {
     let http = arguments.method.as_deref().zip(arguments.path.as_deref());
@@ -202,10 +203,10 @@ async fn explain_request(
         let authority = (!headers.contains(Known::Host)).then_some(name.as_bytes());
         let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
         rule = authorizer.rule(to, port, &request);
-        route = RouteReport::new(global, to, port, routes, &request, links).await;
+        route = RouteReport::new(global, to, port, routes, &request, terms.links()).await;
     }
     let backends = route.as_ref().map_or(&[][..], |route| &route.backends);
-    let imports = crossing::of_backends(global, links, caller, backends).await;
+    let imports = crossing::of_backends(global, &mut terms, caller, backends).await;
 
     let (method, path) = http.unwrap_or_default();
     let call = Call { from: caller, to, method, target: path.as_bytes(), port: arguments.port.unwrap_or(0) };
@@ -243,7 +244,7 @@ async fn explain_request(
         None
     };
 
-    let is_export_unknown = origin(links, to).is_some() && crossing.as_ref().and_then(Crossing::lists_caller).is_none();
+    let is_export_unknown = origin(terms.links(), to).is_some() && terms.lists((caller, to)).is_none();
     let uses_default_port = arguments.port.is_some_and(|called| called != port) && port != 0;
     let explanation = RequestExplanation {
         allowed,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use starling_connection::{Alpn, ConnectError, Connection, Expected};
+use starling_connection::{Alpn, ConnectError, Connection, Expected, TransportProtocol};
 use starling_membership::SeedResolver;
 use starling_proto::Seed;
 use starling_proxy::links::{Phase, Session};
@@ -31,6 +31,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// For this long after the sessions have changed, a shard redials quickly while it has not reached all gateways. The
 /// search is limited, because a gateway may have no address in `dial`.
 const SEARCH_TIME: Duration = Duration::from_mins(1);
+/// Limits of the pause between two attempts to replace a TCP fallback with QUIC. It grows with the age of the fallback.
+const MIN_QUIC_PAUSE: Duration = Duration::from_secs(5);
+const MAX_QUIC_PAUSE: Duration = Duration::from_mins(1);
 
 /// Dials the link's addresses in rounds until this future is dropped. The sessions that it has opened continue after
 /// that.
@@ -43,6 +46,7 @@ pub(crate) async fn keep_connected(worker: Arc<Worker>, link: Arc<ServedLink>) {
     let mut sessions = link.link.sessions.subscribe();
     let mut backoff = MIN_BACKOFF;
     let mut changed = Instant::now();
+    let mut tried_quic = BTreeMap::new();
 
     loop {
         resolved = resolve(&resolver, &link, &resolved).await;
@@ -56,6 +60,15 @@ pub(crate) async fn keep_connected(worker: Arc<Worker>, link: Arc<ServedLink>) {
         for &address in resolved.values().flatten() {
             if (lacks_gateway || !is_connected(&address)) && dialing.insert(address) {
                 dials.spawn(dial(Arc::clone(&worker), Arc::clone(&link), address));
+            }
+        }
+
+        tried_quic.retain(|address, _| is_connected(address));
+        for (address, age) in open.iter().filter_map(|session| fallback_to_replace(&link, session)) {
+            let last_try = tried_quic.entry(address).or_insert_with(Instant::now);
+            if last_try.elapsed() >= (age / 2).clamp(MIN_QUIC_PAUSE, MAX_QUIC_PAUSE) && dialing.insert(address) {
+                *last_try = Instant::now();
+                dials.spawn(return_to_quic(Arc::clone(&worker), Arc::clone(&link), address));
             }
         }
 
@@ -121,6 +134,33 @@ fn sessions_at(link: &ServedLink, address: SocketAddr) -> Vec<Arc<Session>> {
 fn lacks_gateway(sessions: &[Arc<Session>]) -> bool {
     let reached: BTreeSet<_> = sessions.iter().map(|session| &session.connection.peer().spiffe).collect();
     sessions.iter().any(|session| session.status.lock().gateways as usize > reached.len())
+}
+
+/// The address and the age of a TCP fallback, if this shard should try QUIC there. While UDP is blocked, only one shard tries.
+fn fallback_to_replace(link: &ServedLink, session: &Arc<Session>) -> Option<(SocketAddr, Duration)> {
+    let address = session.dialed?;
+    let is_quic = |other: &&Arc<Session>| other.connection.protocol() == TransportProtocol::Quic;
+    let sessions = link.link.sessions.borrow();
+    let usable = || sessions.iter().filter(|other| other.dialed == Some(address) && other.is_usable());
+
+    if !session.connection.is_tcp_fallback() || usable().filter(is_quic).any(|other| other.is_on_this_thread()) {
+        return None;
+    }
+    if usable().any(|other| is_quic(&other)) {
+        return Some((address, Duration::ZERO));
+    }
+    let first = usable().find(|other| other.connection.is_tcp_fallback())?;
+    Arc::ptr_eq(first, session).then(|| (address, session.connection.age()))
+}
+
+/// Opens a session over QUIC, which makes the fallback retire. Returns `address`, to identify the finished task.
+async fn return_to_quic(worker: Arc<Worker>, link: Arc<ServedLink>, address: SocketAddr) -> SocketAddr {
+    if let Ok(connection) = worker.dialer.connect_quic(address, None, Alpn::Link, CONNECT_TIMEOUT).await
+        && let Ok(control) = initiate(&worker, &link, connection).await
+    {
+        session::start(&worker, &link, control, Some(address));
+    }
+    address
 }
 
 /// Opens a session, and records a failure unless the address has another session. Returns `address`, to identify the

@@ -33,6 +33,11 @@ pub enum LinkError {
 }
 
 impl LinkError {
+    /// Whether an owner's documents end the session, and not the network or a restart.
+    pub(crate) const fn is_refusal(&self) -> bool {
+        matches!(self, Self::NoCounterpart | Self::Untrusted(_) | Self::NotAGateway(_) | Self::Refused)
+    }
+
     /// The code with which the connection is closed. The peer reads it with `from`.
     pub(crate) const fn code(&self) -> ErrorCode {
         match self {

@@ -194,6 +194,11 @@ impl Gateway {
         self.shared.is_drained.store(true, Relaxed);
     }
 
+    /// Whether [`Self::drain`] was called.
+    pub fn is_drained(&self) -> bool {
+        self.shared.is_drained.load(Relaxed)
+    }
+
     /// Waits until a session, its offers or the documents of a linked mesh have changed.
     pub async fn changed(&self) {
         self.shared.changed.notified().await;

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,8 +30,8 @@ use crate::error::LinkError;
 pub(crate) const MAX_OFFER_BYTES: usize = 64 << 10;
 
 const CLUSTER: &str = "link";
-/// A change starts a round at once. These rounds only repair what a full queue or a full message has left out.
-const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause before a round that repairs what a full queue or a full message may have left out. An idle link has no rounds.
+const REPAIR_DELAY: Duration = Duration::from_secs(2);
 const NEVER: Duration = Duration::from_hours(24 * 365 * 30);
 const INVALID_OFFERS: LinkError = LinkError::Protocol("its offers are invalid");
 
@@ -75,7 +76,9 @@ pub async fn run(
     on_offers: impl Fn(Offers),
 ) -> Result<Infallible, LinkError> {
     let peer = side.other().id();
-    let transport = SingleSocket(Some(ChannelSocket { peer: side.other(), inbox, outbox }).into());
+    let needs_repair = Arc::new(Notify::new());
+    let socket = ChannelSocket { peer: side.other(), inbox, outbox, on_dropped: Arc::clone(&needs_repair) };
+    let transport = SingleSocket(Some(socket).into());
     // The chitchat task ends when this handle is dropped.
     let handle = spawn_chitchat(config(side), Vec::new(), &transport).await.map_err(|_| LinkError::Closed)?;
 
@@ -85,9 +88,18 @@ pub async fn run(
     changed.notify_one();
     own.mark_changed();
 
+    let mut repairing = pin!(async {
+        loop {
+            needs_repair.notified().await;
+            tokio::time::sleep(REPAIR_DELAY).await;
+            let _ = handle.gossip(peer.gossip_advertise_addr);
+        }
+    });
+
     loop {
         tokio::select! {
             _ = handle.termination_watcher() => return Err(INVALID_OFFERS),
+            never = &mut repairing => return never,
             Ok(()) = own.changed() => {
                 handle.with_chitchat(|chitchat| write(chitchat.self_node_state(), &own.borrow())).await;
                 let _ = handle.gossip(peer.gossip_advertise_addr);
@@ -95,6 +107,7 @@ pub async fn run(
             () = changed.notified() => {
                 let offers = handle.with_chitchat(|chitchat| chitchat.node_state(&peer).map(read)).await;
                 on_offers(offers.transpose()?.unwrap_or_default());
+                needs_repair.notify_one();
             }
         }
     }
@@ -104,7 +117,7 @@ fn config(side: Side) -> ChitchatConfig {
     ChitchatConfig {
         chitchat_id: side.id(),
         cluster_id: CLUSTER.to_owned(),
-        gossip_interval: ROUND_INTERVAL,
+        gossip_interval: NEVER,
         listen_addr: side.replica().address,
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
@@ -180,6 +193,7 @@ struct ChannelSocket {
     peer: Side,
     inbox: mpsc::Receiver<Bytes>,
     outbox: mpsc::Sender<Bytes>,
+    on_dropped: Arc<Notify>,
 }
 
 #[async_trait]
@@ -187,7 +201,9 @@ impl Socket for ChannelSocket {
     async fn send(&mut self, _: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // Drop the message if the queue is full; a later round repairs that. Two peers that both wait for room would
         // never read again.
-        let _ = self.outbox.try_send(message.serialize_to_vec().into());
+        if self.outbox.try_send(message.serialize_to_vec().into()).is_err() {
+            self.on_dropped.notify_one();
+        }
         Ok(())
     }
 

@@ -1,23 +1,26 @@
 //! Runs an admitted connection: serves its calls, keeps documents and offers current, and ends it when its peer is no longer trusted.
 //!
-//! A *session* is one connection to a gateway of the other mesh, the *peer*. A session's *successor* is another open,
-//! usable session with the same peer. A session *retires* when one side drains or has replaced the connection, and a
-//! successor exists. Both sides then finish their calls, and close it.
+//! A *session* is one connection to a gateway of the other mesh, the *peer*.
+
+mod lifecycle;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
+use starling_connection::drain::DrainWatch;
 use starling_connection::{RecvHalf, SendHalf};
 use starling_proto::Offers;
 use starling_proto::mesh::v1;
 use starling_proto::mesh::v1::link_message::Kind;
-use starling_proxy::links::{Phase, SILENCE_TIMEOUT, Session};
+use starling_proxy::links::{Phase, Session};
 use tokio::sync::{mpsc, watch};
 
+use self::lifecycle::{Facts, Step, Successor};
 use crate::error::LinkError;
 use crate::handshake::{Control, MAX_MESSAGE};
 use crate::replication::{self, Side};
@@ -27,8 +30,8 @@ use crate::worker::Worker;
 /// Maximum number of sessions of a link, and of those with one peer.
 const MAX_SESSIONS: usize = 256;
 const MAX_PEER_SESSIONS: usize = 64;
-/// Interval at which the state of a session is checked. It is well below the closing phase of a drain.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which one of a peer's sessions is probed, and each session looks at what announces no change.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two messages of the peer, which limits the work that it can cause.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of queued chitchat messages in each direction.
@@ -36,6 +39,8 @@ const MAX_QUEUED: usize = 8;
 
 /// Identifies this run of the agent.
 static PROCESS: LazyLock<u64> = LazyLock::new(rand::random);
+/// The start of the first probe interval.
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Adds the session to its link, and runs it in a task of its own. `dialed`: the address that this side dialed; `None` if
 /// the peer connected.
@@ -76,10 +81,6 @@ struct Running {
 impl Running {
     async fn run(self, mut send: SendHalf, mut recv: RecvHalf) {
         let connection = &self.session.connection;
-        // An outstanding request makes the connection send probes, so silence is noticed on an idle link too. The probes
-        // also hold NAT entries open.
-        let _probed = connection.begin_request();
-
         let (received, inbox) = mpsc::channel(MAX_QUEUED);
         let (outbox, unsent) = mpsc::channel(MAX_QUEUED);
         let side = if self.session.dialed.is_some() { Side::Dialer } else { Side::Listener };
@@ -97,11 +98,16 @@ impl Running {
             Err(error) = replication::run(side, self.link.exports.subscribe(), inbox, outbox, on_offers) => error,
             error = self.supervise() => error,
             error = self.serve_calls() => error,
+            never = self.probe() => match never {},
             () = connection.peer_gone() => LinkError::Closed,
         };
 
         connection.close(error.code(), "");
-        if !self.link.ended.is_cancelled() && !self.worker.shared.proxy.drain.is_started() && !self.has_successor() {
+        if error.is_refusal() {
+            self.link.link.on_refused();
+        }
+        let is_stopping = self.link.ended.is_cancelled() || self.worker.shared.proxy.drain.is_started();
+        if !is_stopping && self.successor() == Successor::None {
             self.link.on_error(self.peer_label(), error);
         }
     }
@@ -113,10 +119,10 @@ impl Running {
             // Hold the call during an injected partition. Packets pass the partition for a moment if a NAT gives the peer
             // another port.
             while self.link.link.partitions.is_cut() {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+                tokio::time::sleep(PROBE_INTERVAL).await;
             }
 
-            self.worker.exporter.serve(&self.link.link, send, recv);
+            self.worker.exporter.serve(&self.link.link, self.session.begin_call(), send, recv);
         }
         connection.closed().await.into()
     }
@@ -148,7 +154,10 @@ impl Running {
                     self.worker.shared.merge(&self.link, trust.documents).await?;
                     publish(&self.chain, trust.certificates);
                 }
-                Some(Kind::Status(status)) => *self.session.status.lock() = status,
+                Some(Kind::Status(status)) => {
+                    *self.session.status.lock() = status;
+                    self.session.changed.notify_one();
+                }
                 // An error means that the replication has ended, which reports its own reason.
                 Some(Kind::Chitchat(bytes)) => drop(chitchat.send(bytes).await),
                 None => {}
@@ -174,92 +183,135 @@ impl Running {
         }
     }
 
-    /// Reports changes of the session. Returns when it has been silent for too long, or has retired.
+    /// Notices a silent peer on an idle link, and holds NAT entries open. The sessions of a peer take turns, so the traffic
+    /// does not grow with their number.
+    async fn probe(&self) -> Infallible {
+        let mut sessions = self.link.link.sessions.subscribe();
+        loop {
+            let turn = tokio::select! {
+                turn = next_turn() => Some(turn),
+                _ = sessions.changed() => None,
+            };
+
+            let of_peer: Vec<_> = sessions.borrow().iter().filter(|other| self.has_same_peer(other)).cloned().collect();
+            let has_turn = turn.is_some_and(|turn| Arc::ptr_eq(&of_peer[turn % of_peer.len()], &self.session));
+            let is_suspect = of_peer.iter().any(|other| other.connection.is_silent());
+            drop(of_peer);
+
+            // A silent connection is probed anyway.
+            if (has_turn || is_suspect) && !self.session.connection.is_silent() {
+                self.session.connection.check_path().await;
+            }
+        }
+    }
+
+    /// Carries out the steps of [`lifecycle`], and reports changes of the session.
     async fn supervise(&self) -> LinkError {
         let Self { session, link, worker, .. } = self;
+        let mut sessions = link.link.sessions.subscribe();
+        let mut routes = worker.shared.proxy.discovery.subscribe();
+        let mut drain = worker.shared.proxy.outside_drain.clone();
         let mut reported = None;
-        loop {
-            // A fault injects a partition of this link: register the connection, so that its packets can be dropped.
-            if link.link.partitions.is_announced() {
-                let link = Arc::clone(&link.link);
-                let cuts = &worker.shared.tls.link_faults().cuts;
-                cuts.renew(session.connection.protocol(), session.connection.remote_address(), move || {
-                    link.partitions.hit()
-                });
-            }
 
-            if session.connection.silent_for() > worker.shared.limits.outage_grace.max(SILENCE_TIMEOUT) {
-                return LinkError::Silent;
-            }
+        loop {
+            let outage_changed = session.connection.outage_changed();
+            let own = phase_of(&drain);
+            self.register_for_faults();
             if session.is_usable() {
                 link.link.on_usable();
             }
 
-            let of_peer = *session.status.lock();
-            let own = self.status(of_peer);
-            if (own.idle && of_peer.idle) || (session.is_lost() && self.has_peer_restarted(of_peer)) {
-                return LinkError::Closed;
-            }
-            publish(&self.own_status, own);
+            let phase = match self.facts(own).step() {
+                Step::Announce(phase) => phase,
+                Step::End(error) => return error,
+            };
+            let status = v1::LinkStatus {
+                gateways: link.gateways_up.load(Relaxed),
+                process: *PROCESS,
+                drained: worker.shared.is_drained.load(Relaxed),
+                ..phase.to_status()
+            };
+            publish(&self.own_status, status);
 
-            let state = (session.phase(), session.connection.is_silent(), session.is_lost(), of_peer.gateways);
+            let of_peer = *session.status.lock();
+            let state = (session.phase(), session.connection.is_silent(), session.is_lost(), of_peer);
             if reported.replace(state) != Some(state) {
                 link.link.sessions.send_modify(|_| {});
                 worker.shared.changed.notify_one();
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+
+            let until_lost = session.time_until_lost().map(tokio::time::sleep);
+            tokio::select! {
+                () = session.changed.notified() => {}
+                () = outage_changed => {}
+                Some(()) = OptionFuture::from(until_lost) => {}
+                () = next_phase(&mut drain, own) => {}
+                _ = sessions.changed() => {}
+                _ = routes.changed() => {}
+                _ = next_turn() => {}
+            }
         }
     }
 
-    /// The status that this side sends to the peer. `of_peer`: the last status that the peer has sent.
-    ///
-    /// A retired connection closes only after both sides have said that they start no more calls on it (`closing`), and
-    /// have none left (`idle`).
-    fn status(&self, of_peer: v1::LinkStatus) -> v1::LinkStatus {
-        let connection = &self.session.connection;
-        let drain = &self.worker.shared.proxy.outside_drain;
+    /// Lets a fault that injects a partition of this link drop the connection's packets.
+    fn register_for_faults(&self) {
+        let link = Arc::clone(&self.link.link);
+        if link.partitions.is_announced() {
+            let connection = &self.session.connection;
+            let cuts = &self.worker.shared.tls.link_faults().cuts;
+            cuts.renew(connection.protocol(), connection.remote_address(), move || link.partitions.hit());
+        }
+    }
+
+    /// `own`: the phase that the drain of this node calls for.
+    fn facts(&self, own: Phase) -> Facts {
+        let Session { connection, dialed, .. } = &*self.session;
 
         // After an outage, the old connection may recover beside the one that has replaced it.
-        let is_replaced = |other: &Arc<Session>| {
-            other.dialed.is_some()
-                && other.dialed == self.session.dialed
+        let is_replacement = |other: &Arc<Session>| {
+            dialed.is_some()
+                && other.dialed == *dialed
                 && other.is_on_this_thread()
                 && self.is_successor(other)
                 && other.connection.age() < connection.age()
         };
-        if self.link.link.sessions.borrow().iter().any(is_replaced) {
+        if self.link.link.sessions.borrow().iter().any(is_replacement) {
             connection.on_draining();
         }
 
-        let retiring = connection.is_draining() || drain.is_started();
-        let has_retired = (retiring || of_peer.retiring) && self.has_successor();
-        v1::LinkStatus {
-            retiring,
-            closing: has_retired || drain.is_closing(),
-            // The session itself holds one request.
-            idle: has_retired && of_peer.closing && connection.outstanding() == 1,
-            gateways: self.link.gateways_up.load(Relaxed),
-            process: *PROCESS,
-            drained: self.worker.shared.is_drained.load(Relaxed),
+        let peer = Phase::of(&self.session.status.lock());
+        Facts {
+            own: if connection.is_draining() { own.max(Phase::Retiring) } else { own },
+            peer,
+            successor: self.successor(),
+            calls: self.session.calls(),
+            silent_for: connection.silent_for(),
+            outage_grace: self.worker.shared.limits.outage_grace,
         }
     }
 
-    /// Whether a successor belongs to another process of the peer. A restarted dialer has another port, so nothing resets
-    /// its old connections.
-    fn has_peer_restarted(&self, of_peer: v1::LinkStatus) -> bool {
-        // 0 means that the other session has received no status yet.
-        let is_other_process = |other: &Session| ![0, of_peer.process].contains(&other.status.lock().process);
-        self.link.link.sessions.borrow().iter().any(|other| self.is_successor(other) && is_other_process(other))
-    }
+    fn successor(&self) -> Successor {
+        // All sessions of a draining node retire.
+        if self.worker.shared.proxy.drain.is_started() {
+            return Successor::None;
+        }
 
-    fn has_successor(&self) -> bool {
-        !self.worker.shared.proxy.drain.is_started()
-            && self.link.link.sessions.borrow().iter().any(|other| self.is_successor(other))
+        let process = self.session.status.lock().process;
+        let kind = |other: &Arc<Session>| {
+            // 0 means that the other session has received no status yet.
+            let is_same = [0, process].contains(&other.status.lock().process);
+            if is_same { Successor::SameProcess } else { Successor::OtherProcess }
+        };
+
+        let sessions = self.link.link.sessions.borrow();
+        sessions.iter().filter(|other| self.is_successor(other)).map(kind).max().unwrap_or(Successor::None)
     }
 
     fn is_successor(&self, other: &Arc<Session>) -> bool {
-        let is_open = other.phase() == Phase::Open && other.is_usable() && other.connection.close_reason().is_none();
-        is_open && self.has_same_peer(other) && !Arc::ptr_eq(other, &self.session)
+        self.has_same_peer(other)
+            && !Arc::ptr_eq(other, &self.session)
+            && other.phase() == Phase::Open
+            && other.is_usable()
     }
 
     fn has_same_peer(&self, other: &Session) -> bool {
@@ -270,6 +322,32 @@ impl Running {
     fn peer_label(&self) -> String {
         let name = || self.session.connection.peer().spiffe.node().to_owned();
         self.session.dialed.map_or_else(name, |address| address.to_string())
+    }
+}
+
+/// Waits for the start of the next probe interval, and returns its number.
+async fn next_turn() -> usize {
+    let turn = u32::try_from(EPOCH.elapsed().as_millis() / PROBE_INTERVAL.as_millis() + 1).unwrap_or_default();
+    tokio::time::sleep_until((*EPOCH + turn * PROBE_INTERVAL).into()).await;
+    turn as usize
+}
+
+fn phase_of(drain: &DrainWatch) -> Phase {
+    if drain.is_closing() {
+        Phase::Closing
+    } else if drain.is_started() {
+        Phase::Retiring
+    } else {
+        Phase::Open
+    }
+}
+
+/// Waits until the drain has left `phase`.
+async fn next_phase(drain: &mut DrainWatch, phase: Phase) {
+    match phase {
+        Phase::Open => drain.started().await,
+        Phase::Retiring => drain.closing().await,
+        Phase::Closing | Phase::Idle => std::future::pending().await,
     }
 }
 

@@ -40,3 +40,4 @@ pub(crate) use request_body::append_body;
 pub(crate) use server::{recheck_permits, serve, wait_for_head};
 pub use start_gate::StartGate;
 pub use state::InboundState;
+pub(crate) use tunnel::{claim, unknown_tunnel};

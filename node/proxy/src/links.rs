@@ -11,6 +11,7 @@ mod partitions;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,19 +20,18 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use starling_documents::{LinkDenial, MeshLink};
-use starling_proto::{ErrorCode, LinkName, ServiceName};
+use starling_proto::mesh::v1::LinkLoss;
+use starling_proto::{ErrorCode, LinkName, ServiceName, SpiffeId};
 use tokio::sync::watch;
 
 pub use self::partitions::Partitions;
 pub(crate) use self::session::LinkStream;
-pub use self::session::{Phase, SILENCE_TIMEOUT, Session};
+pub use self::session::{Phase, SILENCE_TIMEOUT, Session, SessionCall};
 use crate::Discovery;
 
 /// Carries the key of `split_by = "caller"` from one gateway to the other.
 pub(crate) const CALLER_KEY: &str = "starling-caller-key";
 
-/// Interval at which a waiting call looks for a session.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which a call without a response compares the offers of its peer with those of the others.
 const ISOLATION_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -101,7 +101,8 @@ pub struct Link {
     pub sessions: watch::Sender<Vec<Arc<Session>>>,
     /// The injected faults that cut this link.
     pub partitions: Partitions,
-    last_usable: Mutex<Instant>,
+    /// `None` after the other mesh has refused this gateway.
+    last_usable: Mutex<Option<Instant>>,
 }
 
 impl Link {
@@ -111,13 +112,24 @@ impl Link {
             partitions: Partitions { link: terms.own.name.clone(), discovery },
             terms: watch::Sender::new(terms.into()),
             sessions: watch::Sender::default(),
-            last_usable: Instant::now().into(),
+            last_usable: Some(Instant::now()).into(),
         }
     }
 
     /// Reports that a session is [usable](Session::is_usable) now. Calls wait for one until [`SILENCE_TIMEOUT`] after the last report.
     pub fn on_usable(&self) {
-        *self.last_usable.lock() = Instant::now();
+        *self.last_usable.lock() = Some(Instant::now());
+    }
+
+    /// Reports that a session has ended by the decision of an owner. Calls do not wait for the link to return.
+    pub fn on_refused(&self) {
+        *self.last_usable.lock() = None;
+    }
+
+    /// Whether no session is usable, but one was within `mesh.outage_grace`.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        let is_recent = self.last_usable.lock().is_some_and(|at| at.elapsed() < self.partitions.discovery.outage_grace);
+        is_recent && !self.sessions.borrow().iter().any(|session| session.is_usable())
     }
 
     /// Whether it has a session that is not lost.
@@ -136,19 +148,40 @@ impl Link {
         let _ = self.terms.subscribe().wait_for(|terms| admit(terms).is_err()).await;
     }
 
-    /// Returns when a safe call should leave its session: the peer is lost, or has lost a service that another peer still offers.
-    pub(crate) async fn stranded(&self, session: &Session, service: &ServiceName, port: u16) {
-        let serves = |other: &Arc<Session>| other.is_usable() && other.has_healthy(service, port);
-        // A gateway that stops has no offers either, but finishes its calls.
-        let is_isolated = || {
-            session.phase() == Phase::Open
-                && !session.has_healthy(service, port)
-                && self.sessions.borrow().iter().any(serves)
+    /// Returns when a call that was sent should leave its session: the peer is lost, or has lost a service that another peer
+    /// still offers. An injected partition counts the call if it makes the call wait.
+    pub(crate) async fn stranded(&self, session: &Session, service: &ServiceName, port: u16, on_loss: LinkLoss) {
+        let counting = async {
+            session.connection.silent().await;
+            self.partitions.on_outgoing_call();
+            pending().await
         };
+        tokio::select! {
+            biased;
+            never = counting => never,
+            () = self.until_stranded(session, service, port, on_loss), if on_loss != LinkLoss::Wait => {}
+        }
+    }
+
+    async fn until_stranded(&self, session: &Session, service: &ServiceName, port: u16, on_loss: LinkLoss) {
+        let peer = &session.connection.peer().spiffe;
+        let serves = |other: &Arc<Session>| {
+            other.connection.peer().spiffe != *peer && other.is_usable() && other.has_healthy(service, port)
+        };
+        let is_replaced = || self.sessions.borrow().iter().any(serves);
+        // A gateway that stops has no offers either, but finishes its calls.
+        let is_isolated = || session.phase() == Phase::Open && !session.has_healthy(service, port) && is_replaced();
 
         // One check is not enough, because a change reaches the peers at different times.
         let mut was_isolated = false;
-        while tokio::time::timeout(ISOLATION_INTERVAL, session.connection.lost(SILENCE_TIMEOUT)).await.is_err() {
+        loop {
+            if tokio::time::timeout(ISOLATION_INTERVAL, session.connection.lost(SILENCE_TIMEOUT)).await.is_ok() {
+                if on_loss == LinkLoss::Leave || is_replaced() {
+                    return;
+                }
+                tokio::time::sleep(ISOLATION_INTERVAL).await;
+            }
+
             if was_isolated && is_isolated() {
                 return;
             }
@@ -156,40 +189,56 @@ impl Link {
         }
     }
 
-    /// Opens a stream on the best session. As within a mesh, an unhealthy service is still tried.
-    pub(crate) async fn open(&self, service: &ServiceName, port: u16) -> Result<LinkStream, ErrorCode> {
+    /// Opens a stream on the best session, of the gateway `peer` if there is one. As within a mesh, an unhealthy service is
+    /// still tried.
+    ///
+    /// Waits only until the link has been down for [`SILENCE_TIMEOUT`]. Longer waits belong to the calling node.
+    pub(crate) async fn open(
+        &self,
+        service: &ServiceName,
+        port: u16,
+        peer: Option<&str>,
+    ) -> Result<LinkStream, ErrorCode> {
         self.partitions.on_outgoing_call();
 
         let started = Instant::now();
+        let mut sessions = self.sessions.subscribe();
+        let is_wanted = |session: &&Arc<Session>| {
+            session.is_usable() && peer.is_none_or(|peer| session.connection.peer().spiffe.to_string() == peer)
+        };
         loop {
-            let mut usable: Vec<_> =
-                self.sessions.borrow().iter().filter(|session| session.is_usable()).cloned().collect();
+            let mut usable: Vec<_> = sessions.borrow_and_update().iter().filter(is_wanted).cloned().collect();
 
             // Best session first. The sort is stable, so equal sessions stay in random order.
             usable.shuffle(&mut rand::rng());
             usable.sort_by_cached_key(|session| {
                 let is_drained = session.status.lock().drained;
-                (
-                    !session.has_healthy(service, port),
-                    is_drained,
-                    session.phase(),
-                    !session.is_on_this_thread(),
-                    session.connection.outstanding(),
-                )
+                let is_unhealthy = peer.is_none() && !session.has_healthy(service, port);
+                (is_unhealthy, is_drained, session.phase(), !session.is_on_this_thread(), session.calls())
             });
 
             for session in &usable {
                 if let Some(Ok((send, recv))) = session.connection.open().now_or_never() {
-                    let call = session.connection.begin_call();
-                    return Ok(LinkStream { send, recv, call, session: Arc::clone(session) });
+                    return Ok(LinkStream { send, recv, session: session.begin_call() });
                 }
+                // The session has reached its limit of streams, and needs a successor.
+                session.changed.notify_one();
             }
 
-            // Keep trying for a while, because a session that has reached its limit of streams gets a successor.
-            if started.min(*self.last_usable.lock()).elapsed() >= SILENCE_TIMEOUT {
-                return Err(if usable.is_empty() { ErrorCode::NotServedHere } else { ErrorCode::Overloaded });
+            let down_since = if peer.is_some() { Some(started) } else { *self.last_usable.lock() };
+            let code = if usable.is_empty() { ErrorCode::NotServedHere } else { ErrorCode::Overloaded };
+            let until = started.min(down_since.ok_or(code)?) + SILENCE_TIMEOUT;
+            if Instant::now() >= until {
+                return Err(code);
             }
-            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let _ = tokio::time::timeout_at(until.into(), sessions.changed()).await;
         }
+    }
+
+    /// The name under which a gateway of the other mesh may resume its paused tunnels. No member has such a name, and no
+    /// gateway of another link.
+    pub(crate) fn caller_name(&self, gateway: &SpiffeId) -> String {
+        let own = &self.terms.borrow().own;
+        format!("{} {} {gateway}", own.name, own.fingerprint)
     }
 }

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 pub use parked::FORMAT_VERSION;
 pub(crate) use parked::{LocalSocket, Parked};
 use parking_lot::Mutex;
+use starling_balancing::ConcurrencyPermit;
 use starling_host::parcel::Parcel;
 use starling_proto::SpiffeId;
 use starling_proto::mesh::v1::ServerEnd;
@@ -62,11 +63,24 @@ pub struct Parking {
 /// A connection of an earlier process. Its ticket keeps it from being overlooked if this process stops meanwhile.
 pub(crate) type Restored = (Parked, Ticket);
 
+/// A paused tunnel that waits for its caller.
 #[derive(Debug)]
-struct Waiting {
-    socket: LocalSocket,
-    end: Box<ServerEnd>,
+pub(crate) struct Waiting {
+    /// `None` at a link gateway.
+    pub(crate) socket: Option<LocalSocket>,
+    pub(crate) end: Box<ServerEnd>,
+    /// The tunnel keeps its share of the connection limit, or callers could exceed the limit by pausing.
+    pub(crate) limit_permit: Option<ConcurrencyPermit>,
     deadline: Instant,
+}
+
+impl From<Waiting> for Parked {
+    fn from(Waiting { socket, end, .. }: Waiting) -> Self {
+        match socket {
+            Some(socket) => Self::Server(socket, end),
+            None => Self::Crossing(end),
+        }
+    }
 }
 
 impl Parking {
@@ -94,7 +108,7 @@ impl Parking {
                 tracing::info!(connections = connections.len(), "resuming the connections of the previous process");
                 self.reset.fetch_add(reset, Relaxed);
                 for connection in connections {
-                    if matches!(connection, Parked::Server(..)) {
+                    if matches!(connection, Parked::Server(..) | Parked::Crossing(_)) {
                         self.park(connection);
                     } else {
                         let shard = self.next_shard.fetch_add(1, Relaxed) % self.to_shards.len();
@@ -141,7 +155,7 @@ impl Parking {
     /// `reset` is the number of connections that could not pause.
     fn pack_parked(&self, reset: u64) -> Option<Parcel> {
         let mut connections = std::mem::take(&mut *self.parked.lock());
-        connections.extend(self.waiting.lock().drain().map(|(_, waiting)| Parked::Server(waiting.socket, waiting.end)));
+        connections.extend(self.waiting.lock().drain().map(|(_, waiting)| waiting.into()));
 
         let reset = reset + parked::limit(&mut connections, MAX_PARKED_BYTES);
         tracing::info!(connections = connections.len(), reset, "parked the connections for the next process");
@@ -162,12 +176,20 @@ impl Parking {
         Ticket { parking: Arc::clone(self), phase: self.phase.subscribe() }
     }
 
-    fn park(&self, connection: Parked) {
+    pub(crate) fn park(&self, connection: Parked) {
+        self.park_with(connection, None);
+    }
+
+    /// Parks a connection. A server end keeps `limit_permit` while it waits in this process.
+    pub(crate) fn park_with(&self, connection: Parked, limit_permit: Option<ConcurrencyPermit>) {
+        let deadline = Instant::now() + self.resume_timeout;
+        let wait = |socket, end: Box<ServerEnd>| {
+            self.waiting.lock().insert(end.tunnel, Waiting { socket, end, limit_permit, deadline });
+        };
+
         match connection {
-            Parked::Server(socket, end) => {
-                let deadline = Instant::now() + self.resume_timeout;
-                self.waiting.lock().insert(end.tunnel, Waiting { socket, end, deadline });
-            }
+            Parked::Server(socket, end) => wait(Some(socket), end),
+            Parked::Crossing(end) => wait(None, end),
             other => self.parked.lock().push(other),
         }
         self.has_parked.notify_waiters();
@@ -179,10 +201,10 @@ impl Parking {
     }
 
     /// Takes the server end of a tunnel, if that belongs to `caller`.
-    pub(crate) fn claim(&self, caller: &SpiffeId, tunnel: u64) -> Option<(LocalSocket, Box<ServerEnd>)> {
+    pub(crate) fn claim(&self, caller: &str, tunnel: u64) -> Option<Waiting> {
         let mut waiting = self.waiting.lock();
-        waiting.get(&tunnel).filter(|waiting| waiting.end.peer == caller.to_string())?;
-        waiting.remove(&tunnel).map(|waiting| (waiting.socket, waiting.end))
+        waiting.get(&tunnel).filter(|waiting| waiting.end.peer == caller)?;
+        waiting.remove(&tunnel)
     }
 
     /// Shortens the wait for the tunnels of a caller that has restarted. Its new process resumes them at once unless it has

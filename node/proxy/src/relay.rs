@@ -2,6 +2,7 @@
 //!
 //! - [`Relay`]: opaque bytes; the two directions run and close independently
 //! - [`Pauses`]: stops a relay without losing a byte, when one of its agents restarts
+//! - [`LinkEnd`]: a link gateway's part in a pause
 //! - [`Handover`]: moves a busy relay from QUIC to a TCP connection of its own
 //! - [`Replay`]: starts a failed relay again at another endpoint
 //! - [`direct`]: between two local connections
@@ -9,6 +10,7 @@
 //! - [`SlowReaders`]: timeouts for clients that do not read
 
 mod activity;
+mod crossing;
 pub(crate) mod datagrams;
 pub(crate) mod direct;
 mod error;
@@ -32,6 +34,7 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 pub use handover::Handovers;
 pub(crate) use handover::{Handover, HandoverClient};
+pub(crate) use link::LinkEnd;
 pub(crate) use local::{
     MAX_REPLAY_BYTES, Replay, SendDataError, SendTimeout, Sink, SlowReaders, Source, http2_ends, send_data,
     send_data_within, stream_ends,
@@ -41,13 +44,14 @@ pub(crate) use pause::{MAX_PAUSE_TIME, Paused};
 use starling_connection::drain::DrainHold;
 use starling_connection::{CloseReason, Connection, RecvHalf, SendHalf};
 use starling_host::half_close;
-use starling_http::Failure;
+use starling_http::{Failure, Stream};
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use self::activity::ActivityTracker;
+use self::crossing::Crossing;
 use self::error::RelayError;
 use self::handover::{LossMeter, Successors, Triggers};
 use self::hop::{HopSink, HopSource};
@@ -125,13 +129,41 @@ enum Stop<'p> {
     Pause(&'p Pausable),
 }
 
+/// The kind of a relay's local connection.
+#[derive(Clone, Copy)]
+pub(crate) enum LocalEnd<'l> {
+    /// Plain TCP.
+    Socket(&'l TcpStream),
+    /// A stream across a link, whose far end can pause.
+    Link(&'l LinkEnd),
+    /// A connection that cannot pause, such as one with TLS or HTTP/2.
+    Other,
+}
+
+impl<'l> LocalEnd<'l> {
+    pub(crate) fn of(stream: &'l Stream) -> Self {
+        stream.plain().map_or(Self::Other, Self::Socket)
+    }
+
+    pub(crate) fn of_link(link: Option<&'l LinkEnd>) -> Self {
+        link.map_or(Self::Other, Self::Link)
+    }
+
+    pub(crate) const fn socket(self) -> Option<&'l TcpStream> {
+        if let Self::Socket(socket) = self { Some(socket) } else { None }
+    }
+
+    pub(crate) const fn can_pause(self) -> bool {
+        !matches!(self, Self::Other)
+    }
+}
+
 /// One end of a tunnel.
 pub(crate) struct Relay<'r> {
     pub(crate) side: Side,
     /// Whether this is an upgraded HTTP connection. Its client sends pongs and other messages that get no response.
     pub(crate) is_upgrade: bool,
-    /// The socket of the local connection, if that is plain TCP.
-    pub(crate) socket: Option<&'r TcpStream>,
+    pub(crate) local: LocalEnd<'r>,
     /// `None`: a restart of either agent ends the tunnel.
     pub(crate) pausable: Option<&'r Pausable>,
     pub(crate) counts: &'r ByteCounts,
@@ -148,7 +180,20 @@ impl Relay<'_> {
     ///
     /// # Errors
     /// If either direction fails, the node stops, or the pause fails.
-    pub(crate) async fn run(
+    pub(crate) fn run(
+        self,
+        ends: (impl Source, impl Sink),
+        hop: Hop,
+    ) -> impl Future<Output = Result<Option<Paused>, Failure>> {
+        if let (LocalEnd::Link(link), Some(pausable)) = (self.local, self.pausable) {
+            let crossing = Crossing { side: self.side, link, hop: pausable, counts: self.counts };
+            Either::Left(Box::pin(crossing.run(self.copy(ends, hop))))
+        } else {
+            Either::Right(self.copy(ends, hop))
+        }
+    }
+
+    async fn copy(
         self,
         (mut source, mut sink): (impl Source, impl Sink),
         Hop { send, recv, handover, unsent, unwritten }: Hop,
@@ -208,6 +253,7 @@ impl Relay<'_> {
                 Err(error) => {
                     // The local connection has failed. A reset of the stream would overtake the program's last bytes.
                     if matches!(error, RelayError::Read(_) | RelayError::Write(_))
+                        && self.local.socket().is_some()
                         && let Some(pausable) = self.pausable
                     {
                         Box::pin(pause::announce_reset(pausable, &error, &mut source, hop)).await;
@@ -227,7 +273,7 @@ impl Relay<'_> {
             biased;
             result = relaying => result,
             never = &mut handing_over => match never {},
-            never = half_close::watch(self.socket) => match never {},
+            never = half_close::watch(self.local.socket()) => match never {},
         };
 
         if result.is_err() {
@@ -267,7 +313,7 @@ impl Relay<'_> {
         tokio::select! {
             biased;
             result = open_direction => result,
-            never = half_close::keep_alive(self.socket) => match never {},
+            never = half_close::keep_alive(self.local.socket()) => match never {},
         }
     }
 
@@ -282,17 +328,20 @@ impl Relay<'_> {
             return Err(RelayError::Stopping);
         };
 
+        // A gateway keeps copying during a pause, so that the two ends can empty the tunnel.
+        let is_end = self.local.socket().is_some();
         tokio::select! {
             biased;
-            () = pausable.requested() => return Ok(pausable),
+            () = pausable.requested(), if is_end => return Ok(pausable),
             () = pausable.ticket.planned() => {}
             () = node_stopping => return Err(RelayError::Stopping),
         }
 
         // This node plans to park the tunnel, so the tunnel no longer delays shutdown. Either end may begin the pause.
         tokio::select! {
-            () = pausable.requested() => Ok(pausable),
-            () = pausable.ticket.due() => Ok(pausable),
+            () = pausable.requested(), if is_end => Ok(pausable),
+            () = pausable.ticket.due(), if is_end => Ok(pausable),
+            else => pending().await,
         }
     }
 

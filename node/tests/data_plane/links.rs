@@ -4,6 +4,8 @@ mod calls;
 mod chaos;
 mod faulty_peer;
 mod operation;
+mod outages;
+mod restarts;
 mod routes;
 mod site;
 mod takeover;

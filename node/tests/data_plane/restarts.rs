@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use starling_connection::{Connection, RecvHalf, SendHalf};
@@ -24,13 +25,13 @@ use super::quotas;
 use super::tcp::{CHUNK, LONG_GRACE, handovers, pattern, receive_pattern, reset};
 
 /// A client's socket, and that of its server.
-type Ends = (TcpStream, TcpStream);
+pub(crate) type Ends = (TcpStream, TcpStream);
 
 /// A server that passes its connections to the test.
-pub(crate) struct Server(Backend, UnboundedReceiver<Option<TcpStream>>);
+pub(crate) struct Server(pub(crate) Backend, UnboundedReceiver<Option<TcpStream>>);
 
 impl Server {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let (backend, accepted) = Backend::reporting(|stream| async move {
             let is_used = matches!(stream.peek(&mut [0]).await, Ok(1));
             is_used.then_some(stream)
@@ -39,7 +40,7 @@ impl Server {
         Self(backend, accepted)
     }
 
-    async fn accept(&mut self) -> TcpStream {
+    pub(crate) async fn accept(&mut self) -> TcpStream {
         loop {
             if let Some(stream) = wait_for("a connection", self.1.recv()).await.unwrap() {
                 return stream;
@@ -47,7 +48,7 @@ impl Server {
         }
     }
 
-    async fn connect(&mut self, listener: SocketAddr) -> Ends {
+    pub(crate) async fn connect(&mut self, listener: SocketAddr) -> Ends {
         self.greet(TcpStream::connect(listener).await.unwrap()).await
     }
 
@@ -85,28 +86,28 @@ impl Link {
     }
 }
 
-async fn restart(node: TestNode) -> TestNode {
+pub(crate) async fn restart(node: TestNode) -> TestNode {
     node.park().await.resume()
 }
 
-async fn assert_works((client, server): &mut Ends) {
+pub(crate) async fn assert_works((client, server): &mut Ends) {
     client.write_all(b"ping").await.unwrap();
     expect(server, "ping").await;
     server.write_all(b"pong").await.unwrap();
     expect(client, "pong").await;
 }
 
-async fn assert_reset((client, server): Ends) {
+pub(crate) async fn assert_reset((client, server): Ends) {
     expect_reset(client).await;
     expect_reset(server).await;
 }
 
-fn count(node: &TestNode, result: &str) -> u64 {
+pub(crate) fn count(node: &TestNode, result: &str) -> u64 {
     node.metric("starling_paused_connections_total", &[result])
 }
 
 /// Sends the pattern until all buffers are full. Returns the number of bytes.
-async fn fill(stream: &mut TcpStream) -> usize {
+pub(crate) async fn fill(stream: &mut TcpStream) -> usize {
     let mut sent = 0;
     while let Ok(written) = timeout(Duration::from_millis(500), stream.write(pattern(sent, CHUNK))).await {
         sent += written.unwrap();
@@ -138,28 +139,31 @@ async fn chatter(mut stream: TcpStream, mut rng: SmallRng, stop: Arc<AtomicBool>
     tokio::join!(sending, receiving)
 }
 
-/// `SEED` selects another sequence.
-async fn check_random_restarts(carrier: &'static str) {
+/// Restarts each node at random times, while the connections carry random traffic. `SEED` selects another sequence.
+pub(crate) async fn check_random_restarts(
+    server: &mut Server,
+    listener: SocketAddr,
+    nodes: Vec<TestNode>,
+    rounds: usize,
+) {
     let mut rng = SmallRng::seed_from_u64(std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap()));
-    let mut link = Link::start(carrier).await;
     let stop = Arc::new(AtomicBool::new(false));
 
-    let mut idle = link.connect().await;
+    let mut idle = server.connect(listener).await;
     let mut busy = Vec::new();
     for _ in 0..6 {
-        let ends = <[_; 2]>::from(link.connect().await);
+        let ends = <[_; 2]>::from(server.connect(listener).await);
         busy.push(ends.map(|end| tokio::spawn(chatter(end, SmallRng::from_rng(&mut rng), Arc::clone(&stop)))));
     }
 
     let restart_often = async |mut node, mut rng: SmallRng| {
-        for _ in 0..6 {
+        for _ in 0..rounds {
             sleep(Duration::from_millis(rng.random_range(0..3_000) >> rng.random_range(0..3))).await;
             node = restart(node).await;
         }
         node
     };
-    let [db, web] = [link.db, link.web].map(|node| restart_often(node, SmallRng::from_rng(&mut rng)));
-    let _nodes = tokio::join!(db, web);
+    let _nodes = join_all(nodes.into_iter().map(|node| restart_often(node, SmallRng::from_rng(&mut rng)))).await;
 
     assert_works(&mut idle).await;
     stop.store(true, Relaxed);
@@ -169,14 +173,19 @@ async fn check_random_restarts(carrier: &'static str) {
     }
 }
 
+async fn restart_both_at_random(carrier: &'static str) {
+    let mut link = Link::start(carrier).await;
+    check_random_restarts(&mut link.server, link.web.listener("orders"), vec![link.db, link.web], 6).await;
+}
+
 #[tokio::test]
 async fn each_byte_arrives_once_and_in_order_over_quic_while_both_agents_restart_at_random() {
-    check_random_restarts("quic").await;
+    restart_both_at_random("quic").await;
 }
 
 #[tokio::test]
 async fn each_byte_arrives_once_and_in_order_over_tcp_while_both_agents_restart_at_random() {
-    check_random_restarts("tcp").await;
+    restart_both_at_random("tcp").await;
 }
 
 #[tokio::test]
@@ -416,7 +425,7 @@ async fn new_connection_waits_while_the_restarts_of_both_agents_overlap() {
 }
 
 /// Opens a tunnel to `orders` as another node would. Returns its number.
-async fn open_tunnel(connection: &Connection) -> (u64, (SendHalf, RecvHalf)) {
+pub(crate) async fn open_tunnel(connection: &Connection) -> (u64, (SendHalf, RecvHalf)) {
     let head = header("ns/default/svc/web", "ns/default/svc/orders");
     let (mut send, mut recv) = connection.open().await.unwrap();
     send.send_head(&v1::StreamHeader { protocol: v1::Protocol::Tcp.into(), resumable: true, ..head }).await.unwrap();
@@ -425,7 +434,7 @@ async fn open_tunnel(connection: &Connection) -> (u64, (SendHalf, RecvHalf)) {
     (response.tunnel, (send, recv))
 }
 
-async fn confirm_pause(connection: &Connection, tunnel: u64) -> SendHalf {
+pub(crate) async fn confirm_pause(connection: &Connection, tunnel: u64) -> SendHalf {
     let notices = vec![v1::PauseNotice { tunnel, drained: true, ..Default::default() }];
     let mut send = connection.open_uni().await.unwrap();
     send.send_head(&v1::PauseNotices { notices, ..Default::default() }).await.unwrap();

@@ -136,6 +136,7 @@ impl Heads {
             resumable: false,
             closes: false,
             names_instance: false,
+            link_loss: v1::LinkLoss::Leave,
         };
         head.encode_to(&mut self.buffer, &mut self.here);
         self.buffer.split().freeze()

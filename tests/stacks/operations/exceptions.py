@@ -3,7 +3,8 @@
 from .agents import ChangeRelease, PowerCut, Reboot, Restart
 from .databases import Relocation, RestoreElsewhere, StartCopy
 from .files import DATA_DIRECTORY, PurgeConfD, Restore
-from .model import ORDERS_HOSTS, WEB_HOST, HomeState
+from .links import CutLink
+from .model import GATEWAYS, LEDGER, ORDERS_HOSTS, STOCK, WEB_HOST, HomeState
 from .releases import MissDeployment
 
 # The default of `defaults.drain_timeout`.
@@ -85,6 +86,18 @@ def release_meets_reused_name(violation):
     return violation.failed_check == "tokens" and any(model.has_reused_name and model.has_run_release for model in violation.period.models)
 
 
+def link_has_released_node(violation):
+    if not is_failed_call(violation):
+        return False
+
+    call = violation.call
+    downgraded = downgraded_hosts(violation.period.models)
+    is_cut = any(isinstance(operation, CutLink) for operation in violation.period.operations)
+    if call.service in (STOCK, LEDGER) and is_cut and downgraded & {call.host, *GATEWAYS}:
+        return True
+    return call.service == LEDGER and bool(downgraded & set(GATEWAYS))
+
+
 def host_starts_with_old_documents(violation):
     restored = {operation.host for operation in violation.period.operations if isinstance(operation, Restore) and operation.directory == DATA_DIRECTORY}
     return violation.invariant == "withheld" and violation.call.host in restored
@@ -99,6 +112,7 @@ KNOWN_PROBLEMS = {
     "The moment before a container is captured": copy_is_not_captured_yet,
     "An old host that is cut off": old_host_is_cut_off,
     "Reused host names with released nodes": release_meets_reused_name,
+    "Links with released nodes": link_has_released_node,
 }
 
 

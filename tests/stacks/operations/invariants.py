@@ -5,7 +5,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from .journal import Call
-from .model import BROKEN_VERSION, HOSTS, Model
+from .model import BROKEN_VERSION, HOSTS, PARTNER, Model
 
 # Only ends the wait for a mesh that never recovers. A circuit breaker stays open for at most this long.
 SETTLE_SECONDS = 60
@@ -109,7 +109,7 @@ def judge_call(call, period):
             return None
         if not any(model.is_allowed(call.host, call.caller, call.service) for model in models):
             return violation("denied", f"was served by {call.server}")
-        if all(model.hosts[call.server].is_revoked for model in models):
+        if call.server != PARTNER and all(model.hosts[call.server].is_revoked for model in models):
             return violation("denied", f"was served by {call.server}, which is revoked")
         if all(model.is_withheld(call.host, call.service, call.version, period.unreachable_from(call.host)) for model in models):
             return violation("withheld", f"was served by version {call.version} on {call.server}")
@@ -122,7 +122,7 @@ def judge_call(call, period):
     if not call.error or call.version == BROKEN_VERSION:
         return None
 
-    involved = {call.host} | {instance.host for model in models for instance in model.instances_of(call.service)}
+    involved = {call.host} | {host for model in models for host in model.serving_hosts(call.service)}
     if involved & period.disrupted_hosts or not all(model.must_succeed(call.host, call.caller, call.service) for model in models):
         return None
     return violation("available", f"has failed after {call.end - call.start:.1f} s: {call.error}")

@@ -6,10 +6,10 @@ import shlex
 from container_hosts import AGENT, CONNECTOR
 from engines import CONTAINERD_CONFIG, DOCKER_CONFIG, IMAGE
 
-from . import programs
+from . import links, programs
 from .administration import ROLES, AddKey, export
 from .files import BackUp
-from .model import CLIENTS, DATABASE_HOSTS, HOSTS, ORDERS_HOSTS, ORDERS_NAMES, SPARE_SERVICES, Instance
+from .model import CLIENTS, DATABASE_HOSTS, GATEWAYS, HOSTS, ORDERS_HOSTS, ORDERS_NAMES, PARTNER, SPARE_SERVICES, Instance
 
 
 def token_file(host, number):
@@ -23,6 +23,8 @@ def create_token(shell, model, via, host, spares, number=None):
         services |= set(ORDERS_NAMES)
     if host in DATABASE_HOSTS:
         services.add("db")
+    if model.profile == "links" and host in GATEWAYS:
+        services.add("'*-at-west/*'")
 
     file = token_file(host, len(model.hosts[host].tokens) if number is None else number)
     options = " ".join(f"--service {service}" for service in sorted(services))
@@ -72,11 +74,23 @@ def provision(shell, model, host, join_command):
         if model.has_engine(host):
             programs.compose_up(shell, instance)
         else:
-            programs.start_unit(shell, instance)
+            programs.start_unit(shell, instance, *["--calls-linked-mesh"] * (model.profile == "links" and instance == client))
     if host in model.database_hosts():
         programs.start_database(shell, model, host)
     for instance in model.orders(host):
         programs.add(shell, model, instance)
+
+
+def create_linked_mesh(shell, model):
+    instances = [Instance(service, PARTNER) for service in links.EXPORTS]
+    shell.create(PARTNER, links.PARTNER_ADDRESS_NUMBER)
+    install_agent(shell, PARTNER, [f"mesh.link_port = {links.LINK_PORT}", *(line for instance in instances for line in programs.configuration(instance))])
+    shell.run(PARTNER, f"starling init --dir {links.PARTNER_CA}")
+    for instance in instances:
+        programs.start_unit(shell, instance)
+
+    links.apply_exports(shell, model.linked_callers)
+    links.apply_imports(shell, "a")
 
 
 def create_mesh(shell, model):
@@ -84,6 +98,9 @@ def create_mesh(shell, model):
     for host in HOSTS[1:]:
         token = create_token(shell, model, "a", host, SPARE_SERVICES, number=0)
         provision(shell, model, host, f"starling join - --start <{token}")
+
+    if model.profile == "links":
+        create_linked_mesh(shell, model)
 
     # With these, the first step can already remove a key, sign offline or restore a backup.
     for key in ROLES:

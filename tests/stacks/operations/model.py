@@ -17,6 +17,11 @@ VERSIONS = ("1", "2", "3", "4")
 BROKEN_VERSION = "9"
 # Certificates name these services although nothing runs them, so that a host can be narrowed.
 SPARE_SERVICES = frozenset({"mail", "reports"})
+# In the profile `links`, these hosts dial the only host of the mesh `west`, which exports an HTTP and a TCP service.
+GATEWAYS = ("d", "e")
+PARTNER = "w"
+STOCK = "stock.default-at-west"
+LEDGER = "ledger.default-at-west"
 
 
 class HomeState(Enum):
@@ -101,6 +106,8 @@ class Model:
     # Whether two machines have joined under one name with one token.
     has_reused_name: bool = False
     has_run_release: bool = False
+    # The callers of the linked mesh's exports. Empty while either mesh has no `MeshLink`.
+    linked_callers: frozenset[str] = frozenset(CLIENTS.values())
 
     @classmethod
     def initial(cls, profile):
@@ -125,7 +132,7 @@ class Model:
 
     def has_configured_database(self, host):
         """Whether the host has a `[[service]]` for `db`. All other copies are registered, or are containers."""
-        return self.profile == "hosts" and host == "e"
+        return self.profile != "containers" and host == "e"
 
     def database_hosts(self):
         return {instance.host for instance in self.instances_of("db")} | self.other_copies
@@ -161,7 +168,8 @@ class Model:
     def is_allowed(self, host, caller, service):
         callers = self.policies.get("orders" if service in ORDERS_NAMES else service)
         is_admitted = self.default_action == "allow" if callers is None else caller in callers
-        return is_admitted and not self.hosts[host].is_revoked
+        is_exported = service not in (STOCK, LEDGER) or caller in self.linked_callers
+        return is_admitted and is_exported and not self.hosts[host].is_revoked
 
     def instances_of(self, service):
         """Clients use only the current name of `orders`, so both names have the same instances here."""
@@ -200,7 +208,17 @@ class Model:
     def must_succeed(self, host, caller, service):
         if service == "db" and host in self.hosts_with_refused_client():
             return False
-        return self.hosts[host].is_member and self.is_allowed(host, caller, service) and bool(self.serving(service, host))
+        return self.hosts[host].is_member and self.is_allowed(host, caller, service) and self.can_serve(service, host)
+
+    def can_serve(self, service, host):
+        if service not in (STOCK, LEDGER):
+            return bool(self.serving(service, host))
+        # A lasting connection ends with its gateway.
+        return (all if service == LEDGER else any)(self.hosts[gateway].is_member for gateway in GATEWAYS)
+
+    def serving_hosts(self, service):
+        """The hosts whose crash may fail a call to the service."""
+        return {*GATEWAYS, PARTNER} if service in (STOCK, LEDGER) else {instance.host for instance in self.instances_of(service)}
 
     def must_write(self, host):
         return self.must_succeed(host, CLIENTS[host], "db")

@@ -4,7 +4,7 @@ import json
 import random
 from dataclasses import asdict, dataclass, fields, replace
 
-from . import administration, agents, clocks, containers, databases, files, hosts, releases
+from . import administration, agents, clocks, containers, databases, files, hosts, links, releases
 from .model import Model
 
 GROUPS = {
@@ -16,9 +16,10 @@ GROUPS = {
     "time": clocks.OPERATIONS,
     "databases": databases.OPERATIONS,
     "containers": containers.OPERATIONS,
+    "links": links.OPERATIONS,
 }
 OPERATIONS = {operation.__name__: operation for group in GROUPS.values() for operation in group}
-PROFILES = ("hosts", "containers")
+PROFILES = ("containers", "hosts", "links")
 
 OVERLAP_PROBABILITY = 0.3
 # A lasting fault makes many operations impossible, and excuses a failing `starling check`. This ends it after a few steps.
@@ -97,9 +98,11 @@ def generate(profile, seed, length):
     if profile == "containers":
         # The clocks stay as they are, because Docker would keep the real time.
         groups = ["containers", "databases"]
-        groups += rng.sample([name for name in GROUPS if name not in (*groups, "time")], 2)
+        groups += rng.sample([name for name in GROUPS if name not in (*groups, "time", "links")], 2)
+    elif profile == "links":
+        groups = ["links", "agents", rng.choice(["releases", "hosts", "files", "administration"])]
     else:
-        groups = rng.sample([name for name in GROUPS if name != "containers"], 3)
+        groups = rng.sample([name for name in GROUPS if name not in ("containers", "links")], 3)
     kinds = [kind for name in groups for kind in GROUPS[name]]
 
     model = Model.initial(profile)

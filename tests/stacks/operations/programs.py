@@ -10,7 +10,7 @@ from .model import BROKEN_VERSION, CLIENTS, ORDERS_NAMES, Instance
 # The agent identifies a calling service by its user. Debian has these.
 USERS = {"shop": "www-data", "batch": "backup", "web": "list"}
 SERVING_USER = "news"
-PORTS = {"shop": 7000, "batch": 7000, "web": 7100, "db": 5432, "orders": 8000, "sales": 8100}
+PORTS = {"shop": 7000, "batch": 7000, "web": 7100, "db": 5432, "orders": 8000, "sales": 8100, "stock": 8200, "ledger": 5432}
 # The image has only BusyBox, so containers use the host's Python.
 PYTHON_MOUNTS = [f"{path}:{path}:ro" for path in ("/usr", "/lib", "/lib64")]
 
@@ -41,9 +41,9 @@ def write_unit(shell, host, name, run, is_ready):
     shell.run(host, f"echo {shlex.quote(text)} >/etc/units/{name}")
 
 
-def start_unit(shell, instance):
+def start_unit(shell, instance, *options):
     user = USERS.get(instance.service, SERVING_USER)
-    run = f"setpriv --reuid={user} --regid={user} --clear-groups {shlex.join(command(instance, 'db.mesh'))}"
+    run = f"setpriv --reuid={user} --regid={user} --clear-groups {shlex.join([*command(instance, 'db.mesh'), *options])}"
     write_unit(shell, instance.host, unit_name(instance), run, f"nc -z 127.0.0.1 {port(instance)}")
     shell.run(instance.host, f"systemctl start {unit_name(instance)}")
 
@@ -51,9 +51,9 @@ def start_unit(shell, instance):
 def configuration(instance):
     """The `[[service]]` of a program that has no releases."""
     lines = ["[[service]]", f'name = "{instance.service}"', f'address = "127.0.0.1:{port(instance)}"', 'source_address = "127.0.0.6"']
-    if instance.service == "db":
+    if instance.service in ("db", "ledger"):
         return [*lines, 'protocol = "tcp"']
-    return [*lines, "port = 80", f'user = "{USERS[instance.service]}"']
+    return [*lines, "port = 80", f'user = "{USERS.get(instance.service, SERVING_USER)}"']
 
 
 def register(shell, instance):

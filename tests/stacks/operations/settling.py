@@ -4,10 +4,11 @@ import json
 from collections import defaultdict
 
 from .invariants import Violation, judge_call
-from .model import CLIENTS, ORDERS_NAMES, SPARE_SERVICES, HomeState
+from .model import CLIENTS, LEDGER, ORDERS_NAMES, SPARE_SERVICES, STOCK, HomeState
 
 # Each client sends these at least once a second.
 FREQUENT_CALLS = (("orders", "get"), ("orders", "post"), ("web", "post"), ("db", "write"), ("db", "held"))
+LINKED_CALLS = ((STOCK, "get"), (STOCK, "post"), (LEDGER, "held"))
 CONSECUTIVE_RESULTS = 2
 HELD_LABEL = "starling.mesh/held"
 
@@ -20,7 +21,7 @@ def latest_calls(calls, period):
         by_kind[call.host, call.caller, "orders" if call.service in ORDERS_NAMES else call.service, call.kind].append(call)
 
     for host, caller in CLIENTS.items():
-        for service, kind in FREQUENT_CALLS:
+        for service, kind in FREQUENT_CALLS + (LINKED_CALLS if model.profile == "links" else ()):
             latest = by_kind[host, caller, service, kind][-CONSECUTIVE_RESULTS:]
             name = model.orders_name if service == "orders" else service
             if len(latest) < CONSECUTIVE_RESULTS and model.must_succeed(host, caller, name):

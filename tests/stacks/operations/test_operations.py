@@ -9,7 +9,7 @@ from container_hosts import engine_path
 from testnet import ROOT, run
 from testnet.installing import INSTALL_TIMEOUT
 
-from .plan import Plan, generate, shrink
+from .plan import PROFILES, Plan, generate, shrink
 from .trial import Binaries, Trial
 
 
@@ -19,7 +19,7 @@ def pytest_generate_tests(metafunc):
         plans = {"saved": Plan.from_json(file.read_text())}
     else:
         seeds = [int(seed) for seed in option.seeds.split(",")]
-        plans = {f"seed{seed}": generate("hosts" if seed % 3 else "containers", seed, option.steps) for seed in seeds}
+        plans = {f"seed{seed}": generate(PROFILES[seed % len(PROFILES)], seed, option.steps) for seed in seeds}
     metafunc.parametrize(("name", "plan"), plans.items(), ids=list(plans))
 
 

@@ -305,6 +305,18 @@ impl Connection {
         }
     }
 
+    /// Sends one probe on an idle connection. Without a timely acknowledgement, watches the connection until it responds or is
+    /// [silent](Self::is_silent).
+    pub async fn check_path(&self) {
+        let Some(before) = self.0.observe() else { return };
+        self.0.probe();
+        tokio::time::sleep(PROBE_INTERVAL + before.path_rtt()).await;
+
+        if self.0.observe().is_some_and(|seen| seen.received == before.received) {
+            self.falls_silent().await;
+        }
+    }
+
     /// Gives up on a silent connection. It is closed unless it has streams, which continue if it recovers within
     /// [`Limits::outage_grace`](crate::Limits::outage_grace).
     pub(crate) fn suspend(&self) {

@@ -93,7 +93,7 @@ impl Limits {
             (Alpn::Data, true) | (Alpn::Reverse, false) => (self.streams, NOTICE_STREAMS),
             // The credit for one stream shows the dialer that its certificate was accepted.
             (Alpn::Reverse, true) => (1, NOTICE_STREAMS),
-            (Alpn::Link, _) => (self.streams, 0),
+            (Alpn::Link, _) => (self.streams, NOTICE_STREAMS),
             (Alpn::Data, false) => (0, NOTICE_STREAMS),
             (Alpn::Enroll, false) => (0, 0),
             (Alpn::Control, _) => (CONTROL_STREAMS, CONTROL_STREAMS),

@@ -77,6 +77,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub caller_pod: &'a [u8],
     pub closes: bool,
     pub names_instance: bool,
+    pub link_loss: v1::LinkLoss,
 }
 
 impl<'a, F> RequestHeaderFields<'a, F> {
@@ -103,11 +104,12 @@ impl<'a, F> RequestHeaderFields<'a, F> {
             takes_interim: head.takes_interim,
             time_runs: head.time_runs,
             closes: head.closes,
-            names_instance: false,
+            resumable: head.resumable,
 
             instance: 0,
             attempt: 0,
-            resumable: false,
+            names_instance: false,
+            link_loss: v1::LinkLoss::Leave,
             tells_taken: false,
             client_connection: 0,
             mirrored: false,
@@ -168,6 +170,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         bytes(buffer, 39, self.caller_pod);
         number(buffer, 40, self.closes.into());
         number(buffer, 41, self.names_instance.into());
+        number(buffer, 42, self.link_loss as u64);
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -374,6 +377,7 @@ mod tests {
                 resumes: 0,
                 closes: !resumable,
                 names_instance: charged,
+                link_loss: if charged { v1::LinkLoss::Wait } else { v1::LinkLoss::Leave }.into(),
             }
         }
     }
@@ -413,6 +417,7 @@ mod tests {
             caller_pod: &message.caller_pod,
             closes: message.closes,
             names_instance: message.names_instance,
+            link_loss: message.link_loss(),
         };
         encoded(head, compression)
     }

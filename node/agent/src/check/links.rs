@@ -1,14 +1,23 @@
 //! Links to other meshes that do not work as their documents say.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use starling_admin::{CheckReport, CheckState};
-use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService};
+use starling_admin_server::MeshView;
+use starling_documents::MeshLink;
+use starling_history::{
+    GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, UNKNOWN, listed_imports,
+};
 use starling_proto::{Endpoint, LINK_LABEL, LinkName, Services};
+use starling_routes::{LinkTerms, origin};
 
 use crate::name_list::list;
+use crate::state::State;
 
 const CHECK: &str = "links";
+/// Maximum number of callers that one check asks the gateways about.
+const MAX_CALLERS: usize = 64;
 
 /// Checks one link on the node named `this`. An outage fails the check only on the affected gateway. Other nodes cannot
 /// fix it, so they only warn.
@@ -50,6 +59,34 @@ pub(super) fn check(link: &LinkReport, this: &str, services: &Services) -> Vec<C
     reports.extend(unready(link, "export", |status| &status.exports));
     reports.extend(other_offers(link, services));
     reports
+}
+
+/// Imported backends and standbys that would refuse a caller which this node has served within the last hour.
+pub(super) async fn refusing_backends(state: &State, mesh_view: &MeshView) -> Vec<CheckReport> {
+    let links: Vec<_> = MeshLink::all(&state.membership.documents().load()).filter_map(|(_, link)| link.ok()).collect();
+    if links.is_empty() {
+        return Vec::new();
+    }
+
+    let (calls, _) = state.proxy.telemetry.recent_calls(SystemTime::now());
+    let routed = calls.iter().filter(|call| call.method.is_some() && !call.is_pinned);
+    let routed: Vec<_> =
+        routed.filter(|call| origin(&links, &call.dst).is_none()).map(|call| (call.src.as_ref(), &call.dst)).collect();
+    let mut terms = LinkTerms::new(links);
+
+    let callers = terms.importing_callers(&state.discovery.routes.load(), routed.iter().copied());
+    for caller in callers.into_iter().take(MAX_CALLERS) {
+        let reports = mesh_view.links(&caller.map_or_else(|| UNKNOWN.to_owned(), ToString::to_string)).await;
+        terms.learn(caller, listed_imports(&reports));
+
+        // Each further query would wait for a gateway that does not respond.
+        if reports.iter().flat_map(|link| &link.gateways).any(|gateway| gateway.state == LinkState::Unknown) {
+            break;
+        }
+    }
+
+    let gaps = terms.refusing_backends(&state.discovery.routes.load(), routed);
+    gaps.into_iter().map(|gap| CheckReport::warning(CHECK, gap.cause, gap.hint)).collect()
 }
 
 /// One result for each cause. It names the gateways if they differ.

@@ -124,6 +124,7 @@ pub(crate) async fn sign_and_publish(
     links::review(global, &remaining, manifests).await?;
     routes::review(global, &remaining, manifests, &routes).await?;
     proposal.warn_of_gaps(global).await;
+    Box::pin(crate::plan::links::warn_of_refusals(global, &signing.signer, proposal)).await;
 
     if !proposal.pruned.is_empty() || manifests.iter().any(|manifest| manifest.policy().is_some()) {
         direct::warn_of_change(global, &signing.signer, proposal.before.policies(), proposal.after.policies()).await;

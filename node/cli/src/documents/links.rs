@@ -16,7 +16,7 @@ use crate::output;
 
 /// Refuses or warns about the links in `manifests`. `store` must not contain the documents that the change deletes.
 /// Without an agent, only documents are compared.
-pub(super) async fn review(global: &Global, store: &Store, manifests: &[Manifest]) -> Result<(), Failure> {
+pub(crate) async fn review(global: &Global, store: &Store, manifests: &[Manifest]) -> Result<(), Failure> {
     let new: Vec<_> = manifests.iter().filter_map(|manifest| Some((manifest, manifest.link()?))).collect();
     if new.is_empty() {
         return Ok(());
@@ -27,7 +27,6 @@ pub(super) async fn review(global: &Global, store: &Store, manifests: &[Manifest
     let mut instances: Vec<_> =
         ports.into_iter().filter(|port| port.default).map(|port| (port.service, port.node)).collect();
 
-    // Only the label identifies an import: those of a link that was just deleted may still be in the catalog.
     let services: BTreeSet<_> = instances.iter().map(|(service, _)| service.clone()).collect();
 
     // Leave imports out of `instances`. Only the label identifies an import, because the imports of a link that was just

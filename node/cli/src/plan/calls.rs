@@ -7,8 +7,9 @@ use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport, SharedSigner};
 use starling_policy::{Call, Decision, Policies};
 use starling_proto::{DirectResult, Finding};
-use starling_routes::Authorizer;
+use starling_routes::{Arrival, Authorizer, LinkTerms, is_transit, origin};
 
+use super::links::{LinkChange, ends};
 use crate::args::Global;
 use crate::direct;
 use crate::failure::Failure;
@@ -94,6 +95,16 @@ pub(super) async fn reports(
     Ok((reports, missing))
 }
 
+/// The calls that can be read with `key`, without a word about the others.
+pub(super) async fn reports_quietly(global: &Global, key: &SharedSigner) -> Vec<CallReport> {
+    let local = global.client();
+    let others = local.members().await.unwrap_or_default().into_iter().filter(|member| !member.this && is_up(member));
+    let of_others = query_members(&local, key, others, |client| async move { client.calls().await }).await;
+
+    let all = of_others.into_iter().map(|(_, report)| report).chain([local.calls().await]);
+    all.flatten().flat_map(|report| report.calls).collect()
+}
+
 /// Deduplicates calls, and keeps the latest time of each.
 pub(super) fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
     let mut all: BTreeMap<_, CallReport> = BTreeMap::new();
@@ -124,10 +135,28 @@ pub(super) fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
     all.into_values().collect()
 }
 
-pub(super) fn compare(before: &Authorizer, after: &Authorizer, calls: &[CallReport]) -> Vec<Change> {
+pub(super) fn compare(
+    before: &Authorizer,
+    after: &Authorizer,
+    links: &LinkChange,
+    calls: &[CallReport],
+) -> Vec<Change> {
     let change = |call: &CallReport| {
-        let (before, _) = decide(before, call);
-        let (after, reason) = decide(after, call);
+        let arrivals_before = arrivals(before, call);
+        let arrivals_after = arrivals(after, call);
+
+        // A foreign call is also recorded at the backends of its export, which are not exported themselves. So only a
+        // new denial counts.
+        let was_carried = link_denial(&links.before, call, &arrivals_before).is_none();
+        let deleted =
+            links.before.deleted_link(&links.after, ends(call)).map(|link| format!("link {} is deleted", link.name));
+        let by_link = deleted.or_else(|| link_denial(&links.after, call, &arrivals_after));
+
+        let (before, _) = decide(arrivals_before);
+        let (after, reason) = match by_link {
+            Some(reason) if was_carried => ("denied", reason),
+            _ => decide(arrivals_after),
+        };
         (before != after).then(|| Change {
             before: before.to_owned(),
             after: after.to_owned(),
@@ -164,8 +193,7 @@ pub(super) fn compare_direct(before: &Policies, after: &Policies, call: &DirectC
     })
 }
 
-/// The result and its reason. A denial at any backend counts.
-fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) {
+fn arrivals(authorizer: &Authorizer, call: &CallReport) -> Vec<Arrival> {
     let replayed = Call {
         from: call.src.as_ref(),
         to: &call.dst,
@@ -173,13 +201,25 @@ fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) 
         target: call.path.as_bytes(),
         port: authorizer.port(&call.dst, call.port.unwrap_or(0)),
     };
-    let arrivals = if call.pinned {
+    if call.pinned {
         let at_pod = Call { port: call.port.unwrap_or(0), ..replayed };
         authorizer.decide_undeclared(&at_pod, None).unwrap_or_else(|| authorizer.decide_by_rule(&replayed, None))
     } else {
         authorizer.decide(&replayed)
-    };
+    }
+}
 
+/// The denial of a link at the called service, or at an imported backend.
+fn link_denial(terms: &LinkTerms, call: &CallReport, arrivals: &[Arrival]) -> Option<String> {
+    let (caller, to) = ends(call);
+    let backends = arrivals.iter().map(|arrival| &arrival.service);
+    let imports = backends
+        .filter(|backend| origin(terms.links(), backend).is_some() && !is_transit(terms.links(), caller, backend));
+    [to].into_iter().chain(imports).find_map(|service| terms.denial((caller, service)))
+}
+
+/// The result and its reason. A denial at any backend counts.
+fn decide(arrivals: Vec<Arrival>) -> (&'static str, String) {
     let Some(decision) = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and) else {
         return ("allowed", "no policy concerns the service".to_owned());
     };
@@ -229,7 +269,7 @@ mod tests {
         let authorizer =
             |policies: &Policies| Authorizer::new(policies.clone(), RouteTable::default(), OfferedPorts::default());
         let denied = |after: &Policies| {
-            let changes = compare(&authorizer(&before), &authorizer(after), &calls);
+            let changes = compare(&authorizer(&before), &authorizer(after), &LinkChange::default(), &calls);
             assert!(changes.iter().all(|change| (&*change.before, &*change.after) == ("allowed", "denied")));
             changes.into_iter().map(|change| change.call).collect::<Vec<_>>()
         };

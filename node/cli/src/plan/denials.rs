@@ -7,6 +7,7 @@ use starling_admin::{CertificateReport, MemberReport, MemberState, SharedSigner}
 use starling_proto::{Finding, POD_SUFFIX, node_list, short_list};
 
 use super::calls::{Change, LISTING, compare, compare_direct, merge, reports};
+use super::links::LinkChange;
 use crate::args::Global;
 use crate::direct;
 use crate::failure::{Exit, Failure};
@@ -25,7 +26,8 @@ pub(crate) async fn refuse(global: &Global, key: &SharedSigner, proposal: &Propo
     let (reports, missing) = reports(global, Some(key)).await?;
     let direct_calls = direct::merge(&reports);
 
-    let mut changes = compare(before, after, &merge(reports));
+    let calls = merge(reports);
+    let mut changes = compare(before, after, &LinkChange::load(global, proposal, &calls).await, &calls);
     changes.extend(direct_calls.iter().filter_map(|call| compare_direct(before.policies(), after.policies(), call)));
     check(&changes)?;
     check_complete(missing)?;

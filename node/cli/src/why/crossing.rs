@@ -5,13 +5,12 @@
 
 use serde::Serialize;
 use starling_apply::BackendReport;
-use starling_apply::links::{is_transit, origin};
-use starling_documents::MeshLink;
-use starling_history::{LinkProblem, LinkReport, LinkState, LinkedService, UNKNOWN};
+use starling_history::{LinkProblem, LinkReport, LinkState, LinkedService};
 use starling_proto::{LinkName, ServiceName};
+use starling_routes::{LinkTerms, origin};
 
 use crate::args::Global;
-use crate::links::state_text;
+use crate::links::{ask_about, state_text};
 
 /// Shown if this agent is too old to query the gateways, or the gateways have never had a connection.
 pub(super) const UNKNOWN_EXPORT: &str = "it may deny the request: this agent does not know the callers of its export";
@@ -33,12 +32,16 @@ impl Crossing {
         caller: Option<&ServiceName>,
         to: &ServiceName,
         is_request: bool,
+        terms: &mut LinkTerms,
     ) -> Option<Self> {
         // Return early, without a query, if neither name refers to a link.
         link_names(caller, to).next()?;
-        let reports =
-            if is_request { reports_for(global, caller).await } else { global.client().mesh_links().await.ok() };
-        Self::new(&reports?, caller, to)
+        let reports = if is_request {
+            ask_about(global, caller, terms).await
+        } else {
+            global.client().mesh_links().await.ok()?
+        };
+        Self::new(&reports, caller, to)
     }
 
     fn new(reports: &[LinkReport], caller: Option<&ServiceName>, to: &ServiceName) -> Option<Self> {
@@ -60,47 +63,16 @@ impl Crossing {
             rows.extend(self.import.iter().map(|import| ("import", readiness(import))));
             rows.extend(self.export.iter().map(|export| ("export", readiness(export))));
         }
-        if self.lists_caller() == Some(true) {
+        if self.import.as_ref().is_some_and(|import| import.lists_caller == Some(true)) {
             rows.push(("other mesh", "its export lists the caller; its policies are not known here".to_owned()));
         }
         rows
-    }
-
-    /// Whether the other mesh's export lists the caller; `None` if that is unknown, or if the service is no import.
-    pub(super) fn lists_caller(&self) -> Option<bool> {
-        self.import.as_ref()?.lists_caller
     }
 }
 
 /// The links that the namespaces of both ends refer to.
 fn link_names<'n>(caller: Option<&'n ServiceName>, to: &'n ServiceName) -> impl Iterator<Item = &'n str> {
     caller.into_iter().chain([to]).filter_map(|end| LinkName::in_namespace(end.namespace()))
-}
-
-/// Asks the gateways about their links, and whether each import lists this caller.
-async fn reports_for(global: &Global, caller: Option<&ServiceName>) -> Option<Vec<LinkReport>> {
-    let unknown = UNKNOWN.parse().ok()?;
-    global.client().links_for(caller.unwrap_or(&unknown)).await.ok()
-}
-
-/// Why a link does not carry the call, whatever the policies say.
-pub(super) fn denial(
-    links: &[MeshLink],
-    caller: Option<&ServiceName>,
-    to: &ServiceName,
-    crossing: Option<&Crossing>,
-) -> Option<String> {
-    if is_transit(links, caller, to) {
-        return Some("a call cannot cross a second link".to_owned());
-    }
-    if let Some((link, foreign)) = caller.and_then(|caller| origin(links, caller)) {
-        return link.admit(Some(&foreign), to).err().map(|denial| format!("link {}: {denial}", link.name));
-    }
-
-    let (link, foreign) = origin(links, to)?;
-    let caller = caller.map_or_else(|| UNKNOWN.to_owned(), ToString::to_string);
-    (!crossing?.lists_caller()?)
-        .then(|| format!("link {}: the other mesh does not export {foreign} to {caller}", link.name))
 }
 
 /// The effect of links on a request that a route may send to imports.
@@ -113,24 +85,23 @@ pub(super) struct ImportedBackends {
 
 pub(super) async fn of_backends(
     global: &Global,
-    links: &[MeshLink],
+    terms: &mut LinkTerms,
     caller: Option<&ServiceName>,
     backends: &[BackendReport],
 ) -> ImportedBackends {
     let mut found = ImportedBackends::default();
-    let imported: Vec<_> = backends.iter().filter(|backend| origin(links, &backend.service).is_some()).collect();
+    let imported: Vec<_> =
+        backends.iter().filter(|backend| origin(terms.links(), &backend.service).is_some()).collect();
     if imported.is_empty() {
         return found;
     }
 
-    let reports = reports_for(global, caller).await.unwrap_or_default();
+    ask_about(global, caller, terms).await;
     for BackendReport { service, share, .. } in imported {
-        let crossing = Crossing::new(&reports, caller, service);
-
-        match denial(links, caller, service, crossing.as_ref()) {
+        match terms.denial((caller, service)) {
             Some(reason) if *share > 0.0 => found.denial = Some(reason),
             Some(reason) => found.rows.push(("failover", format!("would be denied: {reason}"))),
-            None if crossing.as_ref().and_then(Crossing::lists_caller).is_none() => {
+            None if terms.lists((caller, service)).is_none() => {
                 found.rows.push(("other mesh", format!("{service}: {UNKNOWN_EXPORT}")));
             }
             None => {}

@@ -30,7 +30,7 @@ async fn peer_follows_the_largest_lists_and_their_withdrawal_without_waiting_for
         [offers(MAX_OFFERS, true), offers(MAX_OFFERS, false), offers(200, true), offers(0, true), offers(1, true)]
     {
         own.send_replace(expected.clone());
-        tokio::time::timeout(ROUND_INTERVAL / 10, seen.wait_for(|offers| *offers == expected)).await.unwrap().unwrap();
+        tokio::time::timeout(REPAIR_DELAY / 10, seen.wait_for(|offers| *offers == expected)).await.unwrap().unwrap();
     }
 }
 

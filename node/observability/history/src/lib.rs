@@ -39,7 +39,9 @@ pub use diagnosis::Diagnosis;
 pub use diagnosis::problem::{Cause, Evidence, FAILING_SHARE, Finding, MeshProblem, Severity, Step};
 pub use endpoint_id::EndpointId;
 pub use faults::{FaultState, FaultsReport};
-pub use links::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, NodeLinks};
+pub use links::{
+    GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, NodeLinks, listed_imports,
+};
 pub use mesh::{
     Call, CallStats, Catalog, Endpoint, EventReport, EventsReport, InjectedFault, Member, MemberState, Mesh, Missing,
     MissingReason, NodeState, Program, Response, RouteBackend, RouteRule, Service, StatsReport, Traffic,

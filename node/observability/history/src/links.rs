@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
+use starling_proto::ServiceName;
 
 use crate::states;
 
@@ -75,6 +76,15 @@ pub struct GatewayStatus {
     /// All exports of the document.
     #[prost(message, repeated, tag = "5")]
     pub exports: Vec<LinkedService>,
+    /// The transports of the sessions that take new calls: `quic`, `tcp` or both.
+    #[prost(string, repeated, tag = "6")]
+    pub carriers: Vec<String>,
+    /// `starling drain` has run on this gateway.
+    #[prost(bool, tag = "7")]
+    pub drained: bool,
+    /// The peers on which `starling drain` has run.
+    #[prost(string, repeated, tag = "8")]
+    pub drained_peers: Vec<String>,
 }
 
 /// An import or an export.
@@ -118,6 +128,14 @@ impl LinkReport {
         let best = reported.min_by_key(|(gateway, import)| (gateway.state != LinkState::Up, import.problem.is_some()));
         best.map(|(_, import)| import)
     }
+}
+
+/// For each import, whether its export lists the caller that the gateways were asked about.
+pub fn listed_imports(reports: &[LinkReport]) -> impl Iterator<Item = (ServiceName, bool)> {
+    reports.iter().flat_map(|link| {
+        let imports = link.gateways.iter().flat_map(|gateway| &gateway.status.imports);
+        imports.filter_map(|import| Some((import.service.parse().ok()?, link.import(&import.service)?.lists_caller?)))
+    })
 }
 
 impl GatewayReport {

@@ -8,6 +8,7 @@
 //! nothing was sent, and its session's node may return  --> Session --------------------------------+
 //! the rule has another backend, and this one is spent  --> fail over                               |
 //! nothing was sent, and all endpoints are cut off      --> Outage ------------ new retries --------+
+//! the gateways to its linked mesh have lost their link --> LinkOutage -------- new retries --------+
 //! the retry policy allows it                           --> Backoff --> Capacity, if overloaded ----+--> NoPrimary --> attempt
 //! the service may be changing its primary              --> Switchover -------- new retries --------+   (if none is healthy)
 //! its node or its program restarts                     --> Restart ----------- new retries --------+
@@ -18,6 +19,7 @@
 //! an *outage*, all endpoints are cut off from this node. In a *switchover*, a service with strict health checks changes
 //! its primary. A *stream* is a TCP connection or a UDP flow.
 
+mod link_outage;
 mod mesh_view;
 mod round;
 #[cfg(test)]
@@ -62,6 +64,8 @@ pub mod limits {
     pub const MIN_PAUSE: Duration = Duration::from_millis(50);
     /// Maximum pause before another attempt at a program that starts.
     pub const MAX_PAUSE: Duration = Duration::from_secs(2);
+    /// Maximum pause before another attempt at a gateway whose link is down.
+    pub const MAX_LINK_PAUSE: Duration = Duration::from_secs(1);
     /// Interval for checking things that recover without an announcement: a primary, a circuit breaker, the retry budget.
     pub const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
     /// Interval for checking capacity, which each finished request frees.
@@ -151,6 +155,8 @@ pub struct AttemptFailure<'a> {
     pub can_replay: bool,
     /// The request was sent to a host that may only be paused.
     pub may_resume: bool,
+    /// The endpoint is a gateway that has lost its link to another mesh, and expects it to return.
+    pub is_link_down: bool,
 }
 
 /// The inputs of one decision.
@@ -214,6 +220,7 @@ enum State {
     Capacity { until: Instant },
     Session { not_before: Instant },
     Outage,
+    LinkOutage { retry_at: Instant, awaits_backend: bool },
     Restart { not_before: Instant, until: Instant, awaits_backend: bool, is_unsent: bool },
     Switchover { retry_at: Instant, until: Instant },
     NoPrimary { until: Instant },
@@ -389,9 +396,16 @@ impl Recovery {
             at.refresh();
         }
 
+        // Only another gateway is worth a retry. Attempts at this one would use up the retry budget.
+        let awaits_link = failure.is_link_down && self.may_await_link(failure, is_unsent);
+        if awaits_link && !self.has_untried_endpoint(failure.endpoint, at) {
+            return self.await_link(at);
+        }
+
         match self.retry(failure, at, rng) {
             Some(backoff) => self.enter(backoff, at),
             None if may_fail_over => Step::FailOver,
+            None if awaits_link => self.await_link(at),
             None => self.hold(failure, at).map_or(Step::GiveUp(FinalError::LastFailure), |held| self.enter(held, at)),
         }
     }
@@ -445,6 +459,8 @@ impl Recovery {
                 }
             }
 
+            State::LinkOutage { retry_at, awaits_backend } => self.poll_link(retry_at, awaits_backend, at),
+
             State::Restart { not_before, until, awaits_backend, is_unsent } => {
                 let is_back = |entry: &Entry| !entry.endpoint().is_draining() && at.mesh.connect(entry.endpoint());
                 if now >= not_before
@@ -497,7 +513,7 @@ impl Recovery {
 
     /// The step in place of a wait for capacity, for a restart or in an outage, if too many calls wait already.
     pub fn on_queue_full(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
-        if matches!(self.state, State::Restart { .. }) {
+        if matches!(self.state, State::Restart { .. } | State::LinkOutage { .. }) {
             return Step::GiveUp(FinalError::LastFailure);
         }
         if matches!(self.state, State::Outage)

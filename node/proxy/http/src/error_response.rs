@@ -39,13 +39,15 @@ pub struct Failure {
     pub retry_after: Option<u32>,
     /// Value of `grpc-status`, if the service sent one.
     pub grpc_status: Option<u16>,
+    /// The cause is a link to another mesh that is down, and may return.
+    pub is_link_down: bool,
 }
 
 impl Failure {
     /// A failure without `Retry-After` and `grpc-status`.
     #[cold]
     pub fn new(code: ErrorCode, detail: impl Into<String>) -> Self {
-        Self { code, detail: detail.into(), retry_after: None, grpc_status: None }
+        Self { code, detail: detail.into(), retry_after: None, grpc_status: None, is_link_down: false }
     }
 
     /// Converts the error that a remote node sent in place of a response.
@@ -58,7 +60,8 @@ impl Failure {
         let retry_after = head.headers.iter().find(|header| header.name == RETRY_AFTER.as_str().as_bytes());
         let seconds = |header: &v1::Header| std::str::from_utf8(&header.value).ok()?.parse().ok();
         let grpc_status = headers::grpc_status_on_wire(&head.headers);
-        Self { code, detail: head.detail, retry_after: retry_after.and_then(seconds), grpc_status }
+        let retry_after = retry_after.and_then(seconds);
+        Self { code, detail: head.detail, retry_after, grpc_status, is_link_down: head.link_down }
     }
 
     /// The service is overloaded. Clients can retry after `retry_after`.

@@ -3,5 +3,5 @@
 mod call;
 mod http;
 
-pub(super) use self::call::{ImportCall, connect};
+pub(super) use self::call::{ImportCall, connect, resume};
 pub(super) use self::http::serve_http;

@@ -340,6 +340,7 @@ pub(crate) async fn send_error(send: &mut SendHalf, failure: Failure, load: Opti
             error: if is_denied || over_quota { ErrorCode::Refused } else { failure.code }.as_str().to_owned(),
             denied: is_denied,
             over_quota,
+            link_down: failure.is_link_down,
             headers: failure.headers(),
             detail: failure.detail,
             no_body: true,

@@ -24,8 +24,8 @@ use super::authorization::ParentCall;
 use super::context::{Context, IncomingStream, Slot};
 use super::local_endpoint::{LocalEndpoint, Readiness};
 use super::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
-use super::tunnel::Claimed;
 use super::{authorization, destination, hold_status, http1, http2, import, quota, tcp, tunnel, udp};
+use crate::parking::Waiting;
 use crate::pods::filter::InboundCall;
 use crate::relay::{Hop, announce_retirement};
 use crate::{ProxyState, homes, out_of_line, pods, protection};
@@ -144,7 +144,7 @@ async fn serve_stream(
         head.deadline_ms = own;
     }
 
-    let can_pause = head.resumable && endpoint.application.tls().is_none() && endpoint.application.import().is_none();
+    let can_pause = head.resumable && endpoint.application.tls().is_none();
     let inbound = InboundRequest {
         tunnel: if can_pause { rand::rng().next_u64() } else { 0 },
         context: Arc::clone(context),
@@ -198,7 +198,7 @@ async fn admit_stream(
     connection: &Connection,
     head: &mut Head<v1::StreamHeader>,
     send: &mut SendHalf,
-) -> Result<(AdmittedRequest, DrainHold, Option<Box<Claimed>>), Refusal> {
+) -> Result<(AdmittedRequest, DrainHold, Option<Box<Waiting>>), Refusal> {
     let peer = connection.peer();
     let state = &context.state;
     // Calls within the host count as the outside until then, which spares each stream a comparison of names.
@@ -211,7 +211,7 @@ async fn admit_stream(
     let claimed = if head.resumes == 0 {
         None
     } else {
-        let claiming = out_of_line(|| tunnel::claim(&context.state, &peer.spiffe, head));
+        let claiming = out_of_line(|| tunnel::claim_for_member(&context.state, &peer.spiffe, head));
         Some(claiming.await.map_err(|failure| Refusal { failure, held_back: None })?)
     };
     let is_resumed = claimed.is_some();

@@ -8,22 +8,15 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use starling_balancing::ConcurrencyPermit;
 use starling_connection::{RecvHalf, SendHalf};
-use starling_http::{Failure, Stream};
+use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
 
-use crate::inbound::import::{self, ImportCall};
 use crate::inbound::request::{InboundRequest, send_error};
-use crate::inbound::tunnel::{self, accept};
-use crate::inbound::{authorization, late_listener, quota};
+use crate::inbound::tunnel::{Upstream, accept};
+use crate::inbound::{authorization, import, late_listener, quota};
 use crate::out_of_line;
 use crate::relay::{FirstBytes, Hop, stream_ends, wait_for_use};
-
-/// The other end of a connection.
-enum Upstream {
-    Program(Stream),
-    Import(Box<ImportCall>),
-}
 
 /// Relays a TCP connection to an application, within its quota and its connection limit.
 pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
@@ -44,7 +37,7 @@ pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, mut recv
     };
 
     match opened.await {
-        Ok((local, _limit_permit)) => relay(inbound, local, Hop::new(send, recv), observer).await,
+        Ok((local, limit_permit)) => relay(inbound, local, Hop::new(send, recv), observer, limit_permit).await,
         Err(failure) => {
             observer.fail(failure.code, &failure);
             recv.stop(failure.code);
@@ -76,10 +69,10 @@ async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut rec
     let Some(FirstBytes { of_client, of_server }) = first_bytes else { return };
 
     match admit_late(inbound).await {
-        Ok((observer, _limit_permit)) => {
+        Ok((observer, limit_permit)) => {
             let _in_flight = inbound.endpoint.begin_request();
             let hop = Hop { unsent: of_server, unwritten: of_client, ..Hop::new(send, recv) };
-            relay(inbound, local, hop, observer).await;
+            relay(inbound, local, hop, observer, limit_permit).await;
         }
         Err(failure) => {
             send.reset(failure.code);
@@ -91,7 +84,7 @@ async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut rec
 /// Keeps a denied connection from the application, but lets its client stay silent: it may yet send a request that is allowed.
 async fn deny_on_use(inbound: &InboundRequest, mut send: SendHalf, mut recv: RecvHalf) {
     let _idle = inbound.drain_hold.release();
-    if accept(inbound, &mut send).await.is_ok() && matches!(recv.read_raw(1).await, Ok(Some(_))) {
+    if accept(inbound, inbound.tunnel, &mut send).await.is_ok() && matches!(recv.read_raw(1).await, Ok(Some(_))) {
         // Records the denial.
         let _ = policy_view(inbound).authorize(&inbound.context.state.telemetry);
     }
@@ -125,21 +118,24 @@ async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Upstre
         None => Upstream::Program(inbound.connected(send, pin!(late_listener::connect(inbound))).await?),
     };
 
-    accept(inbound, send).await?;
+    accept(inbound, local.tunnel(inbound), send).await?;
     Ok(local)
 }
 
-async fn relay(inbound: &InboundRequest, local: Upstream, hop: Hop, mut observer: RequestObserver) {
+async fn relay(
+    inbound: &InboundRequest,
+    local: Upstream,
+    hop: Hop,
+    mut observer: RequestObserver,
+    limit_permit: Option<ConcurrencyPermit>,
+) {
     inbound.endpoint.on_tunnel(&inbound.peer.spiffe);
     inbound.endpoint.hold.on_connection(&inbound.head);
 
     let counts = Arc::new(ByteCounts::default());
     observer.count_by(&counts);
     counts.received.fetch_add(hop.unwritten.len() as u64, Relaxed);
-    match local {
-        Upstream::Program(stream) => tunnel::relay(inbound, stream, hop, &counts, observer).await,
-        Upstream::Import(call) => out_of_line(|| call.relay(inbound, hop, &counts, observer)).await,
-    }
+    local.relay(inbound, hop, &counts, observer, limit_permit).await;
 }
 
 /// Passes the stream of a handover to the running relay that will continue on it. Refuses the stream if that relay has

@@ -1,15 +1,19 @@
 //! One authenticated connection to a gateway of a linked mesh, with that gateway's offers.
 
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use starling_connection::{Connection, OutstandingRequest, RecvHalf, SendHalf};
+use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_proto::mesh::v1;
 use starling_proto::{Offers, ServiceName};
+use tokio::sync::Notify;
 
 /// Silence after which the offers of a session stop counting, and safe requests leave it.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,6 +29,9 @@ pub struct Session {
     pub offers: ArcSwap<Offers>,
     /// The peer's latest status.
     pub status: Mutex<v1::LinkStatus>,
+    /// Wakes the task that runs the session.
+    pub changed: Notify,
+    calls: AtomicUsize,
     thread: ThreadId,
 }
 
@@ -38,6 +45,30 @@ pub enum Phase {
     Retiring,
     /// The session takes no new calls.
     Closing,
+    /// Both gateways are closing the session, and this one has no calls left.
+    Idle,
+}
+
+impl Phase {
+    /// The phase that a gateway has announced.
+    pub const fn of(status: &v1::LinkStatus) -> Self {
+        match status {
+            v1::LinkStatus { idle: true, .. } => Self::Idle,
+            v1::LinkStatus { closing: true, .. } => Self::Closing,
+            v1::LinkStatus { retiring: true, .. } => Self::Retiring,
+            _ => Self::Open,
+        }
+    }
+
+    /// The status that announces this phase.
+    pub fn to_status(self) -> v1::LinkStatus {
+        v1::LinkStatus {
+            retiring: self >= Self::Retiring,
+            closing: self >= Self::Closing,
+            idle: self == Self::Idle,
+            ..Default::default()
+        }
+    }
 }
 
 impl Session {
@@ -48,30 +79,43 @@ impl Session {
             dialed,
             offers: ArcSwap::default(),
             status: Mutex::default(),
+            changed: Notify::new(),
+            calls: AtomicUsize::new(0),
             thread: thread::current().id(),
         }
     }
 
     /// The session's phase, derived from the state of both gateways.
     pub fn phase(&self) -> Phase {
-        let status = *self.status.lock();
-        if status.closing {
-            Phase::Closing
-        } else if status.retiring || self.connection.is_draining() {
-            Phase::Retiring
-        } else {
-            Phase::Open
-        }
+        let own = if self.connection.is_draining() { Phase::Retiring } else { Phase::Open };
+        own.max(Phase::of(&self.status.lock()))
     }
 
     /// Whether a new call may use it.
     pub fn is_usable(&self) -> bool {
-        !self.connection.is_silent() && self.phase() != Phase::Closing
+        !self.connection.is_silent() && self.phase() < Phase::Closing && self.connection.close_reason().is_none()
+    }
+
+    /// Counts a call of either mesh until the result is dropped.
+    pub fn begin_call(self: &Arc<Self>) -> SessionCall {
+        self.calls.fetch_add(1, Relaxed);
+        SessionCall(Arc::clone(self))
+    }
+
+    /// The number of calls, including idle connections.
+    pub fn calls(&self) -> usize {
+        self.calls.load(Relaxed)
     }
 
     /// Whether it has been silent for [`SILENCE_TIMEOUT`]. It may still recover.
     pub fn is_lost(&self) -> bool {
         self.connection.silent_for() >= SILENCE_TIMEOUT
+    }
+
+    /// The time until a silent session [is lost](Self::is_lost). `None` if it is not silent, or lost already.
+    pub fn time_until_lost(&self) -> Option<Duration> {
+        let remaining = SILENCE_TIMEOUT.saturating_sub(self.connection.silent_for());
+        (self.connection.is_silent() && !remaining.is_zero()).then_some(remaining)
     }
 
     /// Whether calls of the current thread can use it without waking another.
@@ -84,10 +128,27 @@ impl Session {
     }
 }
 
+/// A session that carries a call, and therefore stays open when it retires.
+#[derive(Debug)]
+pub struct SessionCall(Arc<Session>);
+
+impl Deref for SessionCall {
+    type Target = Arc<Session>;
+
+    fn deref(&self) -> &Arc<Session> {
+        &self.0
+    }
+}
+
+impl Drop for SessionCall {
+    fn drop(&mut self) {
+        self.0.calls.fetch_sub(1, Relaxed);
+    }
+}
+
 /// The stream of one call across a link.
 pub(crate) struct LinkStream {
     pub(crate) send: SendHalf,
     pub(crate) recv: RecvHalf,
-    pub(crate) call: OutstandingRequest,
-    pub(crate) session: Arc<Session>,
+    pub(crate) session: SessionCall,
 }

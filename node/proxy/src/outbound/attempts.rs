@@ -99,7 +99,8 @@ impl<'r> Attempts<'r> {
                 (endpoint, if is_cancelled { FailureCause::Cancelled } else { failure.code.into() }, *may_resume)
             }
         };
-        let failure = AttemptFailure { endpoint, cause, can_replay: request.can_replay(), may_resume };
+        let is_link_down = result.as_ref().is_err_and(|error| error.failure.is_link_down);
+        let failure = AttemptFailure { endpoint, cause, can_replay: request.can_replay(), may_resume, is_link_down };
         self.recovering().on_failure(failure, request.head.source())
     }
 

@@ -31,9 +31,9 @@ pub(crate) struct Caller {
     /// The client is a container with only internal networks ([`ListenerKind::Container`]). It needs an Allow rule to call a
     /// service of another namespace.
     pub(crate) is_confined: bool,
-    /// False if this agent terminates TLS or HTTP/2 for the client. Such a connection cannot survive a restart, because its
+    /// False if the client's agent terminates TLS or HTTP/2 for the client. Such a connection cannot survive a restart, because its
     /// state cannot be passed to the next process.
-    pub(crate) is_plain_tcp: bool,
+    pub(crate) can_pause: bool,
     /// The `traceparent` setting of the ingress that has accepted the client's connection.
     pub(crate) traceparent: Option<TraceparentMode>,
     /// `None` if the connection was closed before its address was read.
@@ -75,7 +75,7 @@ impl Caller {
             is_anonymous: listener.is_ingress() && listener.source.is_none(),
             is_outside: listener.is_ingress(),
             is_confined: matches!(listener.kind, ListenerKind::Container { is_confined: true }),
-            is_plain_tcp: true,
+            can_pause: true,
             traceparent: None,
             peer: stream.peer_addr().ok().map(canonical),
             netns: listener.netns.clone(),

@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
+use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_proto::error_code::Processed;
 
@@ -17,15 +18,22 @@ impl Charges {
     }
 
     /// Notes that an attempt which was sent has ended with an error.
-    pub(super) fn on_failed(&self, code: ErrorCode) {
-        if !may_be_charged(code) {
-            self.0.fetch_sub(1, Relaxed);
+    pub(super) fn on_failed(&self, failure: &Failure) {
+        if !may_be_charged(failure) {
+            self.on_not_charged();
         }
+    }
+
+    /// Notes that no quota has counted an attempt which was sent.
+    pub(super) fn on_not_charged(&self) {
+        self.0.fetch_sub(1, Relaxed);
     }
 }
 
-/// Whether an attempt that failed with `code` may have counted against a quota. The serving node charges a request just
-/// before it connects to the program.
-pub(super) fn may_be_charged(code: ErrorCode) -> bool {
-    code.processed() == Processed::Maybe || matches!(code, ErrorCode::UpstreamConnect | ErrorCode::UpstreamRefused)
+/// Whether an attempt that has failed may have counted against a quota. The serving node charges a request just before it
+/// connects to the program, and a gateway before it turns to its link.
+pub(super) fn may_be_charged(failure: &Failure) -> bool {
+    failure.code.processed() == Processed::Maybe
+        || matches!(failure.code, ErrorCode::UpstreamConnect | ErrorCode::UpstreamRefused)
+        || failure.is_link_down
 }

@@ -18,7 +18,7 @@ use starling_balancing::{Outcome, Pick, RetryPolicy};
 use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::bulk_prediction::MIN_LARGE_BYTES;
 use starling_http::{Failure, headers};
-use starling_proto::hop_header::Head;
+use starling_proto::hop_header::{Head, RequestHeaderFields};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 
@@ -43,6 +43,17 @@ pub(super) struct Attempt {
     /// Another endpoint can be tried if this one cannot be reached.
     pub(super) has_alternative: bool,
     pub(super) on_loss: OnLoss,
+}
+
+impl Attempt {
+    /// What an importing gateway should do if its link falls silent after it has sent the request.
+    const fn link_loss(&self) -> v1::LinkLoss {
+        match self.on_loss {
+            OnLoss::Wait => v1::LinkLoss::Wait,
+            _ if self.has_alternative => v1::LinkLoss::Leave,
+            _ => v1::LinkLoss::LeaveIfReplaced,
+        }
+    }
 }
 
 /// An attempt that has started.
@@ -116,7 +127,7 @@ impl<'r> Exchange<'r> {
     pub(super) fn start(request: &'r OutboundRequest<'r>, attempt: Attempt, pending: PendingPick<'r>) -> Self {
         let endpoint = pending.pick().endpoint();
         let stage = match Link::at_once(request, endpoint, pending.started) {
-            Some(link) => Stage::Sent(Sent::new(request, link, attempt.number, endpoint, pending.started)),
+            Some(link) => Stage::Sent(Sent::new(request, link, &attempt, endpoint, pending.started)),
             None => {
                 Stage::Connecting(out_of_line(|| Link::open(request, Arc::clone(endpoint), attempt.has_alternative)))
             }
@@ -189,7 +200,7 @@ impl<'r> Exchange<'r> {
         match link {
             Ok(link) => {
                 let endpoint = self.pending.pick().endpoint();
-                self.stage = Stage::Sent(Sent::new(self.request, link, self.attempt.number, endpoint, Instant::now()));
+                self.stage = Stage::Sent(Sent::new(self.request, link, &self.attempt, endpoint, Instant::now()));
                 None
             }
             Err(failure) => Some(Err(self.fail(failure))),
@@ -210,7 +221,7 @@ impl<'r> Exchange<'r> {
         };
 
         if head.over_quota {
-            request.charges.on_failed(ErrorCode::Quota);
+            request.charges.on_not_charged();
         }
         // On a long path, start to open the extra connection now, so that the next large response does not have to use QUIC.
         let is_large = !head.no_body && head.content_length >= MIN_LARGE_BYTES;
@@ -265,7 +276,7 @@ impl<'r> Exchange<'r> {
         let request = self.request;
         let mut may_resume = false;
         if let Stage::Sent(sent) = std::mem::replace(&mut self.stage, Stage::Ended) {
-            request.charges.on_failed(failure.code);
+            request.charges.on_failed(&failure);
             // With a short grace period, the idle timeout can precede the suspension.
             let connection = sent.recv.connection();
             may_resume = connection.is_suspended() || connection.close_reason() == Some(CloseReason::TimedOut);
@@ -324,7 +335,7 @@ impl Link {
 
 impl Sent<'_> {
     /// Sends the head with the available part of the body. If that fails, reading the response returns the reason.
-    fn new(request: &OutboundRequest<'_>, link: Link, number: u32, endpoint: &Endpoint, now: Instant) -> Self {
+    fn new(request: &OutboundRequest<'_>, link: Link, attempt: &Attempt, endpoint: &Endpoint, now: Instant) -> Self {
         let Link { mut send, recv, primary, caller_pod } = link;
         let outstanding = recv.connection().begin_call();
         let mut sent = Self {
@@ -348,13 +359,14 @@ impl Sent<'_> {
         };
 
         let head = request.head.head(
-            number,
+            attempt.number,
             endpoint.key.instance,
             &caller_pod,
             remaining,
             time_runs,
             request.charges.on_sent(),
         );
+        let head = RequestHeaderFields { link_loss: attempt.link_loss(), ..head };
         let written = send.send_head_and(head, data, is_all).now_or_never();
         if is_all {
             request.on_sent();

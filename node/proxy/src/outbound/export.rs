@@ -2,6 +2,7 @@
 
 mod http;
 mod tcp;
+mod tunnel;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,11 +11,11 @@ use starling_connection::{PoolTarget, RecvHalf, SendHalf};
 use starling_http::Failure;
 use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, ErrorCode, LinkState, ServiceName};
+use starling_proto::{Endpoint, ErrorCode, HeaderList, LinkState, ServiceName};
 use starling_telemetry::{InheritedContext, TraceContext};
 
-use crate::inbound::{send_error, wait_for_head};
-use crate::links::{CALLER_KEY, Link, SILENCE_TIMEOUT, Terms};
+use crate::inbound::{claim, send_error, wait_for_head};
+use crate::links::{CALLER_KEY, Link, SILENCE_TIMEOUT, SessionCall, Terms};
 use crate::outbound::caller::ForeignCall;
 use crate::outbound::{Caller, Context, Destination};
 use crate::pin_in_place;
@@ -25,8 +26,8 @@ pub struct Exporter(pub(crate) Arc<Context>);
 
 impl Exporter {
     /// Serves a stream that a gateway of the other mesh has opened, in a task of its own. Call it on the shard's thread.
-    pub fn serve(&self, link: &Arc<Link>, send: SendHalf, recv: RecvHalf) {
-        tokio::spawn(pin_in_place(|| serve(Arc::clone(&self.0), Arc::clone(link), send, recv)));
+    pub fn serve(&self, link: &Arc<Link>, call: SessionCall, send: SendHalf, recv: RecvHalf) {
+        tokio::spawn(pin_in_place(|| serve(Arc::clone(&self.0), Arc::clone(link), call, send, recv)));
     }
 
     /// Whether this shard has heard nothing from an endpoint's node for [`SILENCE_TIMEOUT`]. If so, it dials again. Any thread may ask.
@@ -49,41 +50,68 @@ struct Admitted {
     to: Destination,
 }
 
-async fn serve(context: Arc<Context>, link: Arc<Link>, mut send: SendHalf, mut recv: RecvHalf) {
-    let state = &context.state;
-    let _outstanding = recv.connection().begin_call();
-    let Ok(head) = wait_for_head(state, &mut recv).await else { return };
+async fn serve(context: Arc<Context>, link: Arc<Link>, call: SessionCall, mut send: SendHalf, mut recv: RecvHalf) {
+    let outstanding = call.connection.begin_call();
+    let Ok(head) = wait_for_head(&context.state, &mut recv).await else { return };
     if send.is_abandoned() {
         return;
     }
 
-    let terms = Arc::clone(&link.terms.borrow());
-    let served = match admit(&context, &terms, &head) {
-        Ok(Admitted { source, caller, to }) => {
-            let serving = async {
-                if head.protocol() == v1::Protocol::Tcp {
-                    Box::pin(tcp::serve(&context, &caller, &to, head.speculative, &mut send, recv)).await
-                } else {
-                    http::serve(&context, &caller, to.clone(), head, &mut send, recv).await
-                }
-            };
-            tokio::select! {
-                biased;
-                () = link.denied(|terms| terms.admit_export(source.as_ref(), &to.service)) => return,
-                served = serving => served,
-            }
-        }
-        Err(failure) => {
-            state.telemetry.on_refused(failure.code);
-            tracing::debug!(link = %terms.own.name, %failure, "a call of a linked mesh is refused");
-            Err(failure)
-        }
-    };
+    // A tunnel may be idle for hours, so only a request keeps the connection probed.
+    let is_request = head.protocol() != v1::Protocol::Tcp && head.upgrade.is_empty() && head.resumes == 0;
+    let _outstanding = is_request.then_some(outstanding);
 
-    if let Err(failure) = served {
+    if let Err(failure) = admit_and_serve(&context, &link, head, &mut send, recv).await {
         // The detail is removed, because it may name hosts and services of this mesh.
         send_error(&mut send, Failure { detail: String::new(), ..failure }, None).await;
     }
+}
+
+/// Returns an error only before it has sent a response.
+async fn admit_and_serve(
+    context: &Arc<Context>,
+    link: &Link,
+    mut head: Head<v1::StreamHeader>,
+    send: &mut SendHalf,
+    recv: RecvHalf,
+) -> Result<(), Failure> {
+    let state = &context.state;
+    let refuse = |failure: &Failure| {
+        state.telemetry.on_refused(failure.code);
+        tracing::debug!(link = %link.terms.borrow().own.name, %failure, "a call of a linked mesh is refused");
+    };
+    if state.outside_drain.is_closing() {
+        return Err(stopping()).inspect_err(refuse);
+    }
+
+    // The terms are applied to the head that opened the tunnel, whatever the other mesh sends now.
+    let mut paused = None;
+    if head.resumes != 0 {
+        let end = claim(state, &link.caller_name(&recv.connection().peer().spiffe), head.resumes).await?.end;
+        head = Head::new(end.head.clone().unwrap_or_default(), HeaderList::default());
+        paused = Some(end);
+    }
+
+    let terms = Arc::clone(&link.terms.borrow());
+    let Admitted { source, caller, to } = admit(context, &terms, &head).inspect_err(refuse)?;
+    let serving = async {
+        if let Some(paused) = paused {
+            Box::pin(tunnel::resume(context, paused, send, recv)).await
+        } else if head.protocol() == v1::Protocol::Tcp {
+            Box::pin(tcp::serve(context, link, &caller, &to, &head, send, recv)).await
+        } else {
+            http::serve(context, link, &caller, to.clone(), head, send, recv).await
+        }
+    };
+    tokio::select! {
+        biased;
+        () = link.denied(|terms| terms.admit_export(source.as_ref(), &to.service)) => Ok(()),
+        served = serving => served,
+    }
+}
+
+fn stopping() -> Failure {
+    Failure::new(ErrorCode::Draining, "this node stops")
 }
 
 fn admit(context: &Context, terms: &Terms, head: &Head<v1::StreamHeader>) -> Result<Admitted, Failure> {
@@ -102,10 +130,6 @@ fn admit(context: &Context, terms: &Terms, head: &Head<v1::StreamHeader>) -> Res
         return Err(Failure::new(ErrorCode::Denied, "a call cannot cross a second link"));
     }
 
-    if context.state.outside_drain.is_closing() {
-        return Err(Failure::new(ErrorCode::Draining, "this node stops"));
-    }
-
     let foreign = ForeignCall {
         trace: head.trace.clone(),
         inherited: InheritedContext { depth: head.depth, ..InheritedContext::of_stream(head, Instant::now()) },
@@ -113,6 +137,7 @@ fn admit(context: &Context, terms: &Terms, head: &Head<v1::StreamHeader>) -> Res
     };
     let caller = Caller {
         is_outside: true,
+        can_pause: head.resumable,
         source: Some(local_source),
         traceparent: TraceContext::ingress_mode(&head.trace),
         foreign: Some(foreign.into()),

@@ -87,7 +87,7 @@ pub(super) fn serve_stream(
     route: ListenerRoute,
     caller: Caller,
 ) -> Stage {
-    let caller = Caller { is_plain_tcp: false, ..caller };
+    let caller = Caller { can_pause: false, ..caller };
     match stream {
         Stream::Plain(stream) => Stage::new(handshake(context, Rewind::new(buffered, stream), route, caller)),
         Stream::Layered(stream) => {

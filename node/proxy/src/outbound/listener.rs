@@ -302,7 +302,7 @@ async fn serve_ingress(
     }
 
     let ingress = Arc::clone(connection.ingress());
-    let caller = Caller { traceparent: ingress.traceparent, is_plain_tcp: ingress.tls.is_none(), ..caller };
+    let caller = Caller { traceparent: ingress.traceparent, can_pause: ingress.tls.is_none(), ..caller };
     let route = ListenerRoute::Ingress(connection.clone());
     let service = match &ingress.target {
         IngressTarget::Service(to) => {

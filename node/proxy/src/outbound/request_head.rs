@@ -7,7 +7,7 @@ use http::{Method, StatusCode, Version};
 use starling_http::{RequestHead, headers};
 use starling_proto::header_list::KnownSet;
 use starling_proto::hop_header::RequestHeaderFields;
-use starling_proto::mesh::v1::{Protocol, StreamHeader};
+use starling_proto::mesh::v1::{LinkLoss, Protocol, StreamHeader};
 use starling_proto::{Known, Priority};
 use starling_telemetry::{Hop, TraceContext};
 
@@ -177,7 +177,7 @@ impl<'r> RequestHeadBuilder<'r> {
                 && self.request.upgrade.as_ref().is_none_or(|upgrade| upgrade.body.is_empty()),
             content_length: self.content_length(),
             upgrade,
-            resumable: !upgrade.is_empty() && self.caller.is_plain_tcp,
+            resumable: !upgrade.is_empty() && self.caller.can_pause,
             closes: upgrade.is_empty() && self.request.is_last,
             takes_interim: self.options.takes_interim,
             time_runs: time_runs && !self.options.no_body,
@@ -192,6 +192,7 @@ impl<'r> RequestHeadBuilder<'r> {
             names_instance: self.to.names_instance,
             caller_address: self.caller.address,
             caller_pod,
+            link_loss: LinkLoss::Leave,
         }
     }
 

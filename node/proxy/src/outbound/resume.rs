@@ -15,7 +15,7 @@ use starling_connection::{Connection, PoolTarget};
 use starling_host::half_close;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, ErrorCode, Protocol, ServiceName, frame};
+use starling_proto::{Endpoint, EndpointKey, ErrorCode, LINK_LABEL, Protocol, ServiceName, frame};
 use starling_telemetry::{BodyKind, Direction, Peer, RequestObserver, RequestRecord};
 use tokio::sync::Mutex;
 
@@ -25,7 +25,7 @@ use crate::outbound::tcp_delay::{Delayed, TcpFaults};
 use crate::outbound::waits::Changes;
 use crate::outbound::{Caller, Context, select};
 use crate::parking::{LocalSocket, Parked, Ticket};
-use crate::relay::{Hop, MAX_PAUSE_TIME, Paused, Relay, Side, direct, record_end, stream_ends};
+use crate::relay::{Hop, LocalEnd, MAX_PAUSE_TIME, Paused, Relay, Side, Sink, Source, direct, record_end, stream_ends};
 
 /// Maximum wait for the peer's old process to close its connection. That process would only refuse to resume the tunnel.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ pub(super) async fn restore(context: Arc<Context>, connection: Parked, ticket: T
             let Ok((stream, unwritten)) = socket.open() else { return };
             direct::finish(stream, unwritten, ticket).await;
         }
-        Parked::Server(..) => ticket.park(connection),
+        Parked::Server(..) | Parked::Crossing(_) => ticket.park(connection),
     }
 }
 
@@ -81,37 +81,25 @@ impl PausedClient {
     pub(super) async fn resume(self, context: &Arc<Context>, stream: Stream, mut guard: Guard) {
         let Self { mut paused, end, ticket, mut previous } = self;
         let Some(mut tunnel) = ResumedTunnel::new(context, end) else { return };
-        let parking = &context.state.parking;
 
         while !paused.is_complete {
-            // Once the peer has the request, the tunnel cannot be parked without another pause.
-            let request = Mutex::new(());
-            let may_park = async {
-                ticket.due().await;
-                let _ = tokio::time::timeout(MAX_PAUSE_TIME, request.lock()).await;
-            };
-
-            let reopening =
-                tokio::time::timeout(parking.resume_timeout, Box::pin(tunnel.reopen(previous.take(), &request)));
             let reopened = tokio::select! {
                 biased;
-                () = may_park => return tunnel.park(stream, paused.unwritten, guard, &ticket),
-                reopened = reopening => reopened.unwrap_or_else(|_| Err(lost("the node has not returned from its restart"))),
+                reopened = tunnel.reopen(previous.take(), &ticket) => reopened,
                 never = half_close::watch(stream.plain()) => match never {},
             };
-
+            let local = LocalEnd::of(&stream);
             let (hop, drain_hold) = match reopened {
-                Ok(reopened) => reopened,
-                Err(failure) => {
-                    parking.on_reset();
-                    return tunnel.observe(&stream).fail(failure.code, &failure);
-                }
+                Some(Ok(reopened)) => reopened,
+                Some(Err(failure)) => return tunnel.observe(local).fail(failure.code, &failure),
+                None => return tunnel.park(stream, paused.unwritten, guard, &ticket),
             };
-            parking.on_resumed();
 
             previous = Some(hop.recv.connection().clone());
             let hop = Hop { unwritten: paused.unwritten, ..hop };
-            let Some(again) = Box::pin(tunnel.relay(&stream, &mut guard, hop, drain_hold)).await else { return };
+            let (source, sink) = stream_ends(&stream);
+            let relaying = tunnel.relay((guard.watch(source), sink), local, hop, drain_hold);
+            let Some(again) = Box::pin(relaying).await else { return };
             paused = again;
         }
 
@@ -120,9 +108,9 @@ impl PausedClient {
 }
 
 /// A [`v1::ClientEnd`] with its parsed fields.
-struct ResumedTunnel<'c> {
+pub(super) struct ResumedTunnel<'c> {
     context: &'c Arc<Context>,
-    end: Box<v1::ClientEnd>,
+    pub(super) end: Box<v1::ClientEnd>,
     head: v1::StreamHeader,
     source: Option<ServiceName>,
     key: EndpointKey,
@@ -130,7 +118,7 @@ struct ResumedTunnel<'c> {
 }
 
 impl<'c> ResumedTunnel<'c> {
-    fn new(context: &'c Arc<Context>, end: Box<v1::ClientEnd>) -> Option<Self> {
+    pub(super) fn new(context: &'c Arc<Context>, end: Box<v1::ClientEnd>) -> Option<Self> {
         let head = end.head.clone()?;
         let source = ServiceName::from_path(&head.source).ok();
         let service = ServiceName::from_path(&head.destination).ok()?;
@@ -151,9 +139,45 @@ impl<'c> ResumedTunnel<'c> {
         }
     }
 
+    /// Opens the stream that continues the tunnel. `None` if the tunnel must be parked first. `previous` is the connection
+    /// on which it has paused.
+    pub(super) async fn reopen(
+        &mut self,
+        previous: Option<Connection>,
+        ticket: &Ticket,
+    ) -> Option<Result<(Hop, DrainHold), Failure>> {
+        // Once the peer has the request, the tunnel cannot be parked without another pause.
+        let request = Mutex::new(());
+        let may_park = async {
+            ticket.due().await;
+            let _ = tokio::time::timeout(MAX_PAUSE_TIME, request.lock()).await;
+        };
+
+        let parking = ticket.parking();
+        let reopening =
+            tokio::time::timeout(parking.resume_timeout, Box::pin(self.keep_requesting(previous, &request)));
+        let reopened = tokio::select! {
+            biased;
+            () = may_park => return None,
+            reopened = reopening => reopened.unwrap_or_else(|_| Err(lost("the node has not returned from its restart"))),
+        };
+        Some(reopened.inspect(|_| parking.on_resumed()).inspect_err(|_| parking.on_reset()))
+    }
+
     /// Tries until the peer accepts or refuses the tunnel. Locks `request` during each try.
-    async fn reopen(&mut self, previous: Option<Connection>, request: &Mutex<()>) -> Result<(Hop, DrainHold), Failure> {
-        if let Some(previous) = previous {
+    async fn keep_requesting(
+        &mut self,
+        previous: Option<Connection>,
+        request: &Mutex<()>,
+    ) -> Result<(Hop, DrainHold), Failure> {
+        let Context { state, pool, .. } = &**self.context;
+
+        // The node that restarts may be beyond a gateway, whose connection then stays open.
+        let is_import =
+            state.discovery.clusters.load().endpoint(&self.key).is_some_and(|to| to.labels.contains_key(LINK_LABEL));
+        if let Some(previous) = previous
+            && !is_import
+        {
             tokio::select! {
                 _ = previous.closed() => {}
                 () = previous.retired() => {}
@@ -161,7 +185,6 @@ impl<'c> ResumedTunnel<'c> {
             }
         }
 
-        let Context { state, pool, .. } = &**self.context;
         let mut changes = Changes::new(self.context);
         loop {
             if let Some(endpoint) = state.discovery.clusters.load().endpoint(&self.key) {
@@ -220,8 +243,14 @@ impl<'c> ResumedTunnel<'c> {
     }
 
     /// Relays until the connection ends or pauses, and records that.
-    async fn relay(&mut self, stream: &Stream, guard: &mut Guard, hop: Hop, drain_hold: DrainHold) -> Option<Paused> {
-        let mut observer = self.observe(stream);
+    pub(super) async fn relay(
+        &mut self,
+        (source, sink): (impl Source, impl Sink),
+        local: LocalEnd<'_>,
+        hop: Hop,
+        drain_hold: DrainHold,
+    ) -> Option<Paused> {
+        let mut observer = self.observe(local);
         let counts = Arc::default();
         observer.on_switched(&counts);
 
@@ -231,14 +260,13 @@ impl<'c> ResumedTunnel<'c> {
             caller: self.source.clone(),
             service: self.key.service.clone(),
         });
-        let (source, sink) = stream_ends(stream);
-        let source = Delayed::new(guard.watch(source), faults);
+        let source = Delayed::new(source, faults);
 
         let pausable = self.context.state.pausable(self.end.tunnel, hop.recv.connection());
         let relay = Relay {
             side: Side::Client,
             is_upgrade,
-            socket: stream.plain(),
+            local,
             pausable: pausable.as_ref(),
             counts: &counts,
             drain_hold: &drain_hold,
@@ -284,11 +312,11 @@ impl<'c> ResumedTunnel<'c> {
         }
     }
 
-    fn observe(&self, stream: &Stream) -> RequestObserver {
+    pub(super) fn observe(&self, local: LocalEnd<'_>) -> RequestObserver {
         let protocol = if self.is_upgrade() { Protocol::Http } else { Protocol::Tcp };
         let source = if self.end.anonymous { None } else { self.source.clone() };
         let record = RequestRecord {
-            peer: stream.plain().and_then(|socket| socket.peer_addr().ok()).map_or(Peer::Unknown, Peer::Local),
+            peer: local.socket().and_then(|socket| socket.peer_addr().ok()).map_or(Peer::Unknown, Peer::Local),
             method: Method::from_bytes(&self.head.method).ok(),
             target: self.head.target.clone(),
             ..RequestRecord::new(Direction::Outbound, protocol, source, self.key.service.clone())

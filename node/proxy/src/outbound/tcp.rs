@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::relay::{Hop, MAX_REPLAY_BYTES, Relay, Replay, Side, Sink, Source, http2_ends, record_end, stream_ends};
+use crate::relay::{
+    Hop, LocalEnd, MAX_REPLAY_BYTES, Relay, Replay, Side, Sink, Source, http2_ends, record_end, stream_ends,
+};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use rand::Rng;
@@ -18,7 +20,6 @@ use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, HeaderList, Priority, Protocol, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
-use tokio::net::TcpStream;
 
 use crate::departures::WaitLimits;
 use crate::outbound::charges::may_be_charged;
@@ -259,10 +260,15 @@ impl Opener {
         pick.finish(outcome, Instant::now());
         observer.on_attempt_failed(&endpoint, failure.code);
         // A speculative connection is charged at its first bytes.
-        self.is_charged |= !self.is_speculative && may_be_charged(failure.code);
+        self.is_charged |= !self.is_speculative && may_be_charged(&failure);
 
-        let failed =
-            AttemptFailure { endpoint: &endpoint.key, cause: failure.code.into(), can_replay: true, may_resume: false };
+        let failed = AttemptFailure {
+            endpoint: &endpoint.key,
+            cause: failure.code.into(),
+            can_replay: true,
+            may_resume: false,
+            is_link_down: failure.is_link_down,
+        };
         let source = self.caller.source_path().to_owned();
         let step = self.recovering(cluster).on_failure(failed, &source);
         self.carry_out(step, cluster, Some(failure)).await
@@ -326,7 +332,7 @@ impl Opener {
             attempt: self.recovery.retries().attempt_number(),
             instance: endpoint.key.instance,
             relay: self.context.rng().next_u64(),
-            resumable: self.caller.is_plain_tcp,
+            resumable: self.caller.can_pause,
             speculative: self.is_speculative,
             charged: self.is_charged,
             pinned: self.to.pinned().to_owned(),
@@ -426,7 +432,11 @@ async fn open_stream(
 
 /// Reports the failure of an open stream to the metrics and the circuit breaker.
 fn record_failure(pick: Pick, failure: Failure, observer: &mut RequestObserver) {
-    if let Some(code) = record_end(observer, Err(failure)) {
+    // At an exporting gateway, a lost link is on the client's side, and says nothing about the endpoint.
+    let is_of_client = failure.is_link_down;
+    if let Some(code) = record_end(observer, Err(failure))
+        && !is_of_client
+    {
         pick.finish(Outcome::from_error(code), Instant::now());
     }
 }
@@ -497,7 +507,7 @@ impl Tunnel {
             let context = Arc::clone(&self.context);
             let (source, sink) = stream_ends(&stream);
 
-            match self.relay_between((guard.watch(source), sink), stream.plain(), buffered).await {
+            match self.relay_between((guard.watch(source), sink), LocalEnd::of(&stream), buffered).await {
                 Some(paused) => Stage::last(async move { paused.resume(&context, stream, guard).await }),
                 None => Stage::END,
             }
@@ -506,14 +516,14 @@ impl Tunnel {
 
     /// Relays an HTTP/2 stream. It is reset with `reset_reason` if the service fails.
     pub(super) async fn relay_http2(self, recv: h2::RecvStream, send: h2::SendStream<Bytes>, reset_reason: h2::Reason) {
-        self.relay_between(http2_ends(recv, send, reset_reason), None, Bytes::new()).await;
+        self.relay_between(http2_ends(recv, send, reset_reason), LocalEnd::Other, Bytes::new()).await;
     }
 
     /// Relays until the connection ends or pauses. Returns `Some` if it has paused for the restart of an agent.
     pub(super) async fn relay_between(
         self,
         (source, sink): (impl Source, impl Sink),
-        socket: Option<&TcpStream>,
+        local: LocalEnd<'_>,
         mut buffered: Bytes,
     ) -> Option<PausedClient> {
         let Self { context, mut stream, mut observer, drain_hold, mut opener, faults } = self;
@@ -531,13 +541,13 @@ impl Tunnel {
         loop {
             let OpenStream { hop, pick, mut primary, mut end } = stream;
             let connection = hop.recv.connection().clone();
-            let registered = socket.and_then(|_| context.state.pausable(end.tunnel, &connection));
+            let registered = if local.can_pause() { context.state.pausable(end.tunnel, &connection) } else { None };
             let pausable = registered.as_ref();
             let replay = opener.as_deref().map(|opener| (opener, connection.clone()));
 
             let obeys_home = end.head.as_ref().is_some_and(|head| !head.names_instance);
             let relay =
-                Relay { side: Side::Client, is_upgrade, socket, pausable, counts: &counts, drain_hold: &drain_hold };
+                Relay { side: Side::Client, is_upgrade, local, pausable, counts: &counts, drain_hold: &drain_hold };
             let relayed = tokio::select! {
                 biased;
                 failure = context.state.discovery.declared_homes.until_excluded(pick.endpoint()), if obeys_home => Err(failure),

@@ -197,7 +197,7 @@ async fn serve_flow(
         authenticated: Arc::default(),
         foreign: None,
         is_confined: false,
-        is_plain_tcp: false,
+        can_pause: false,
         is_outside: false,
     };
     match Box::pin(tcp::open(context, &caller, &listener.destination, Protocol::Udp)).await {

@@ -42,6 +42,8 @@ pub(crate) enum Parked {
     Direct([LocalSocket; 2]),
     /// A connection whose last bytes remain to be written.
     Ending(LocalSocket),
+    /// A tunnel through a link gateway.
+    Crossing(Box<ServerEnd>),
 }
 
 impl Parked {
@@ -49,6 +51,7 @@ impl Parked {
         match self {
             Self::Client(socket, _) | Self::Server(socket, _) | Self::Ending(socket) => std::slice::from_ref(socket),
             Self::Direct(sockets) => sockets,
+            Self::Crossing(_) => &[],
         }
     }
 
@@ -56,13 +59,16 @@ impl Parked {
         self.sockets().iter().map(|socket| socket.unwritten.len()).sum()
     }
 
-    fn to_record(&self) -> ParkedConnection {
+    fn add_to(&self, message: &mut ParkedConnections) {
         let end = match self {
             Self::Client(_, end) => Some(End::Client(ClientEnd::clone(end))),
             Self::Server(_, end) => Some(End::Server(ServerEnd::clone(end))),
             Self::Direct(_) | Self::Ending(_) => None,
+            // Version 0.4.0 would refuse the whole parcel because of a connection without a socket.
+            Self::Crossing(end) => return message.crossings.push(ServerEnd::clone(end)),
         };
-        ParkedConnection { unwritten: self.sockets().iter().map(|socket| socket.unwritten.clone()).collect(), end }
+        let unwritten = self.sockets().iter().map(|socket| socket.unwritten.clone()).collect();
+        message.connections.push(ParkedConnection { unwritten, end });
     }
 
     fn from_record(record: ParkedConnection, sockets: impl Iterator<Item = TcpStream>) -> Option<Self> {
@@ -96,14 +102,17 @@ pub(super) fn limit(connections: &mut Vec<Parked>, max_bytes: usize) -> u64 {
 /// Builds the parcel for the next process. `reset` is the number of connections that could not be parked.
 pub(super) fn pack(connections: &[Parked], reset: u64) -> io::Result<Parcel> {
     let sockets: Vec<_> = connections.iter().flat_map(Parked::sockets).map(|local| local.socket.as_fd()).collect();
-    let connections = connections.iter().map(Parked::to_record).collect();
-    Parcel::pack(&ParkedConnections { version: FORMAT_VERSION, connections, reset }.encode_to_vec(), &sockets)
+    let mut message = ParkedConnections { version: FORMAT_VERSION, reset, ..Default::default() };
+    for connection in connections {
+        connection.add_to(&mut message);
+    }
+    Parcel::pack(&message.encode_to_vec(), &sockets)
 }
 
 /// Returns the connections of a parcel, and the number of connections that could not be parked.
 pub(super) fn unpack(parcel: Parcel) -> io::Result<(Vec<Parked>, u64)> {
     let (message, sockets) = parcel.unpack()?;
-    let ParkedConnections { version, connections, reset } = ParkedConnections::decode(&*message)?;
+    let ParkedConnections { version, connections, reset, crossings } = ParkedConnections::decode(&*message)?;
     if version != FORMAT_VERSION {
         return Err(io::Error::other(format!("they have the unknown format {version}")));
     }
@@ -115,7 +124,8 @@ pub(super) fn unpack(parcel: Parcel) -> io::Result<(Vec<Parked>, u64)> {
 
     let mut sockets = sockets.into_iter().map(TcpStream::from);
     let connections = connections.into_iter().map(|record| Parked::from_record(record, &mut sockets));
-    Ok((connections.collect::<Option<_>>().ok_or(io::ErrorKind::InvalidData)?, reset))
+    let crossings = crossings.into_iter().map(|end| Some(Parked::Crossing(end.into())));
+    Ok((connections.chain(crossings).collect::<Option<_>>().ok_or(io::ErrorKind::InvalidData)?, reset))
 }
 
 #[cfg(test)]
@@ -142,7 +152,10 @@ mod tests {
     fn parcel_with_a_missing_socket_or_of_another_version_is_refused() {
         let connection = ending(1);
         let is_accepted = |version, records| {
-            let message = ParkedConnections { version, connections: vec![connection.to_record(); records], reset: 0 };
+            let mut message = ParkedConnections { version, ..Default::default() };
+            for _ in 0..records {
+                connection.add_to(&mut message);
+            }
             unpack(Parcel::pack(&message.encode_to_vec(), &[connection.sockets()[0].socket.as_fd()]).unwrap()).is_ok()
         };
 

@@ -30,22 +30,22 @@ impl RelayError {
     #[must_use]
     pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            Self::Read(error) | Self::Write(error) => {
-                let link_error = error.get_ref().and_then(|inner| inner.downcast_ref());
-                if matches!(link_error, Some(StreamError::ConnectionLost(_))) {
-                    ErrorCode::ConnectionLost
-                } else {
-                    ErrorCode::Cancelled
-                }
-            }
+            Self::Read(_) | Self::Write(_) if self.is_link_lost() => ErrorCode::ConnectionLost,
+            Self::Read(_) | Self::Write(_) => ErrorCode::Cancelled,
             Self::Hop(error) => error.code(),
             Self::Stopping | Self::NotPaused => ErrorCode::Draining,
         }
+    }
+
+    /// Whether the local connection is a stream across a link, and has lost its session.
+    fn is_link_lost(&self) -> bool {
+        let (Self::Read(error) | Self::Write(error)) = self else { return false };
+        matches!(error.get_ref().and_then(|inner| inner.downcast_ref()), Some(StreamError::ConnectionLost(_)))
     }
 }
 
 impl From<RelayError> for Failure {
     fn from(error: RelayError) -> Self {
-        Self::new(error.code(), error.to_string())
+        Self { is_link_down: error.is_link_lost(), ..Self::new(error.code(), error.to_string()) }
     }
 }

@@ -1,6 +1,8 @@
 //! The stream to a linked mesh, in place of the local connection of a relay.
 
 use std::io;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use starling_connection::{RecvHalf, SendHalf};
@@ -8,6 +10,42 @@ use starling_http::stream::MAX_READ_SIZE;
 use starling_proto::ErrorCode;
 
 use super::local::{Sink, Source};
+use super::notices::Pausable;
+
+/// The link's side of a tunnel that can pause.
+#[derive(Debug)]
+pub(crate) struct LinkEnd {
+    pub(crate) pausable: Pausable,
+    /// Bytes that the other mesh has sent, as far as [`Counted`] has read them.
+    pub(super) received: AtomicU64,
+}
+
+impl LinkEnd {
+    /// `received`: the number of bytes that were read from the link before.
+    pub(crate) const fn new(pausable: Pausable, received: usize) -> Self {
+        Self { pausable, received: AtomicU64::new(received as u64) }
+    }
+
+    /// Reads `recv`, and counts its bytes for `end`.
+    pub(crate) const fn source<'s>(end: Option<&'s Self>, recv: &'s mut RecvHalf) -> impl Source + 's {
+        Counted { recv, end }
+    }
+}
+
+struct Counted<'c> {
+    recv: &'c mut RecvHalf,
+    end: Option<&'c LinkEnd>,
+}
+
+impl Source for Counted<'_> {
+    async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {
+        let bytes = self.recv.next_within(limit).await?;
+        if let Some(end) = self.end {
+            end.received.fetch_add(bytes.len() as u64, Relaxed);
+        }
+        Ok(bytes)
+    }
+}
 
 impl Source for &mut RecvHalf {
     async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {

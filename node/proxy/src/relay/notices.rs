@@ -165,6 +165,11 @@ impl Pausable {
         tunnels.inboxes.insert(self.tunnel, Arc::clone(&self.inbox));
     }
 
+    /// The connection that carries the tunnel now.
+    pub(super) fn connection(&self) -> Connection {
+        self.connections.lock().last().expect("a tunnel is registered with its connection").clone()
+    }
+
     /// Waits until the other end has begun to pause.
     pub(super) async fn requested(&self) {
         let _ = self.inbox.pause.subscribe().wait_for(Option::is_some).await;

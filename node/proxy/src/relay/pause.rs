@@ -27,9 +27,9 @@ use super::notices::Pausable;
 use super::reset;
 
 /// Time after which an unanswered notice is repeated. It doubles each time.
-const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(250);
+pub(super) const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(250);
 /// Silence of the peer that fails a pause. All other tunnels of a restarting node wait meanwhile.
-const MAX_SILENCE: Duration = Duration::from_secs(2);
+pub(super) const MAX_SILENCE: Duration = Duration::from_secs(2);
 /// Time for a pause if the peer is only slow.
 pub(crate) const MAX_PAUSE_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of bytes that a pause buffers for the local program: twice the largest window of a stream.
@@ -169,7 +169,7 @@ async fn send_rest(sink: &mut HopSink) {
 }
 
 /// Returns when the pause must be given up: the peer was silent for `MAX_SILENCE`, or `MAX_PAUSE_TIME` has passed.
-async fn time_out(connection: Connection) {
+pub(super) async fn time_out(connection: Connection) {
     let _outstanding = connection.begin_request();
     let silent = async {
         while let Some(remaining) = MAX_SILENCE.checked_sub(connection.silent_for()) {

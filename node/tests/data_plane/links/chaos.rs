@@ -6,14 +6,14 @@ use tokio::io::AsyncWriteExt;
 
 use super::site::{EXPORTS, IMPORT, IMPORTS, Site, connect, linked};
 use crate::data_plane::backend::{Backend, read_head, status_backend};
-use crate::data_plane::client::{expect, get, send_bytes};
+use crate::data_plane::client::{expect, get, send_bytes, with_headers};
 use crate::data_plane::nodes::{TestNode, eventually, wait_for};
 
 fn hits(node: &TestNode) -> u64 {
     node.metric("starling_fault_hits_total", &[])
 }
 
-async fn cut(site: &Site, link: &str) {
+pub(super) async fn cut(site: &Site, link: &str) {
     site.signed(&format!("chaos partition link={link} --for 5m --force --detach")).await;
     eventually("the cut begins", || hits(&site.gateways[0]) > 0).await;
 }
@@ -22,7 +22,7 @@ async fn wait_until_served(site: &Site) {
     wait_for("a response", async { while site.call(get("/")).await.status != 200 {} }).await;
 }
 
-async fn wait_until_lost(site: &Site) {
+pub(super) async fn wait_until_lost(site: &Site) {
     eventually("the link is lost", || site.gateways[0].endpoint_state(IMPORT).as_deref() == Some("unhealthy")).await;
 }
 
@@ -47,14 +47,15 @@ async fn cut_spares_another_link_at_the_same_address_and_outlasts_a_restart() {
         north.host.wait_for_endpoints(IMPORT, 1).await;
 
         cut(&west, "east").await;
-        assert_ne!(east.call(get("/")).await.status, 200);
+        let impatient = || with_headers(get("/"), &[("starling-timeout", "3s")]);
+        assert_ne!(east.call(impatient()).await.status, 200);
         assert_eq!(served.load(Relaxed), 0);
         assert_eq!(north.call(get("/")).await.status, 200);
 
         let gateway = west.gateways.remove(0).park().await.resume();
         let before = hits(&gateway);
         eventually("east dials again", || hits(&gateway) > before).await;
-        assert_eq!(east.call(get("/")).await.error(), (503, "not-served-here"));
+        assert_eq!(east.call(impatient()).await.error(), (503, "not-served-here"));
         wait_until_served(&north).await;
         assert_eq!(hits(&west.host), 0);
         assert!(gateway.starling("links east").await.stdout.contains("an injected fault cuts it"));

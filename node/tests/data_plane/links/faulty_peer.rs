@@ -11,12 +11,13 @@ use starling_proto::mesh::v1::link_message::Kind;
 use starling_proto::{ErrorCode, frame};
 use tokio::sync::watch;
 
-use super::site::{EXPORTS, IMPORT, IMPORTS, Site, linked};
+use super::site::{EXPORTS, IMPORT, IMPORTS, Site, connect, linked};
 use crate::data_plane::backend::Backend;
-use crate::data_plane::client::get;
+use crate::data_plane::client::{expect, expect_reset, get};
 use crate::data_plane::nodes::{DEADLINE, wait_for};
-use crate::data_plane::peers::{header, send_stream};
+use crate::data_plane::peers::{dial, header, send_stream};
 use crate::data_plane::quotas;
+use crate::data_plane::restarts::{Server, confirm_pause, open_tunnel};
 
 const WEB: &str = "ns/default/svc/web";
 const ORDERS: &str = "ns/default/svc/orders";
@@ -109,6 +110,60 @@ async fn stream_gets_no_further_than_the_export_allows() {
     let exempt = v1::StreamHeader { charged: true, mirrored: true, pinned: "none".to_owned(), ..header(WEB, ORDERS) };
     assert_eq!(send_stream(&peer.connection, &exempt).await.status, 200);
     assert_eq!(send_stream(&peer.connection, &exempt).await.status, 429);
+}
+
+/// Opens a tunnel that has carried no bytes, and pauses it. Returns its number.
+async fn paused_tunnel(connection: &Connection) -> u64 {
+    let (tunnel, (_send, mut recv)) = open_tunnel(connection).await;
+    let _notice = confirm_pause(connection, tunnel).await;
+    assert!(wait_for("the pause", recv.read_raw(1)).await.is_err());
+    tunnel
+}
+
+async fn resume(connection: &Connection, tunnel: u64) -> (v1::ResponseHead, SendHalf, RecvHalf) {
+    let (mut send, mut recv) = connection.open().await.unwrap();
+    send.send_head(&v1::StreamHeader { resumes: tunnel, ..Default::default() }).await.unwrap();
+    (wait_for("the response", recv.recv_head(frame::MAX_HEAD)).await.unwrap(), send, recv)
+}
+
+#[tokio::test]
+async fn paused_tunnel_belongs_to_its_gateway_and_keeps_its_share_of_the_limit() {
+    let server = Server::start().await;
+    let west = Site::new(1, |host| host.offers_protocol("orders", server.0.address, "tcp").with("limit = 1\n")).await;
+    let east = Site::calling(1).await;
+    connect(&west, &east).await;
+    let north = third_mesh(&west).await;
+
+    let owner = Peer::connect(&east.mesh.identity("gw-9", &["*/*"]), &east, &west).await;
+    let tunnel = paused_tunnel(&owner.connection).await;
+    assert_eq!(open_tunnel(&owner.connection).await.0, 0, "the limit refuses a second one");
+
+    // All meshes have the same name, so the namesakes have the owner's SPIFFE ID.
+    let sibling = Peer::connect(&east.mesh.identity("gw-8", &["*/*"]), &east, &west).await;
+    let namesake = Peer::connect(&north.mesh.identity("gw-9", &["*/*"]), &north, &west).await;
+    let (_dialer, member) = dial(&west.mesh.tls("gw-9", &["web"]), west.gateways[0].quic()).await;
+    for other in [&sibling.connection, &namesake.connection, &member.unwrap()] {
+        assert_eq!(resume(other, tunnel).await.0.error, "not-served-here");
+    }
+
+    let (response, _send, _recv) = resume(&owner.connection, tunnel).await;
+    assert_eq!(response.error, "");
+    assert_eq!(resume(&owner.connection, tunnel).await.0.error, "not-served-here");
+}
+
+#[tokio::test]
+async fn pause_does_not_hide_a_forged_identity() {
+    let mut server = Server::start().await;
+    let (west, east) = linked(1, server.0.address, "detect").await;
+    let peer = Peer::connect(&east.mesh.identity("gw-9", &["*/*"]), &east, &west).await;
+
+    let (_, mut send, _recv) = resume(&peer.connection, paused_tunnel(&peer.connection).await).await;
+    send.write_raw("GET x\r\n".into()).await.unwrap();
+    let mut program = server.accept().await;
+    expect(&mut program, "GET x\r\n").await;
+
+    send.write_raw(format!("starling-source: {WEB}\r\n").into()).await.unwrap();
+    expect_reset(program).await;
 }
 
 #[tokio::test]

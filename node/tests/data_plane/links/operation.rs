@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::site::{EXPORTS, IMPORT, IMPORTS, Site, document, linked};
 use crate::data_plane::backend::Backend;
-use crate::data_plane::client::post;
+use crate::data_plane::client::{get, post};
 use crate::data_plane::nodes::{TestNode, eventually, wait_for};
 use crate::data_plane::routes::route;
 
@@ -106,7 +106,8 @@ async fn outage_is_blamed_on_the_link_and_its_metric_ends_with_it() {
     )
     .await;
     shows(&east.host, &format!("endpoints {IMPORT} -o wide"), &["the link west is down"]).await;
-    assert!(!shows(&east.host, "check", &["west is down on gw-1", "each of 0 services"]).await.contains(IMPORT));
+    let checked = shows(&east.host, "check", &["west is down on gw-1", "each of 0 services"]).await;
+    assert!(checked.lines().all(|line| !line.contains(IMPORT) || line.contains("the link west is down")), "{checked}");
     assert!(metrics().contains("starling_link_up{link=\"west\"} 0"));
 
     east.signed("delete MeshLink west").await;
@@ -150,6 +151,50 @@ async fn why_applies_the_export_and_the_policies_of_a_standby() {
                   spec: { action: Deny, services: [orders], rules: [{}] }\n";
     east.apply(policy).await;
     shows(&east.host, "why orders --from web GET / -o json", &["\"allowed\": false", "default-at-west/none"]).await;
+}
+
+#[tokio::test]
+async fn plan_apply_and_check_name_a_caller_that_the_standby_would_refuse() {
+    let (_west, east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    let local = east.mesh.node("orders-1").offers("orders", Backend::fixed("east").await.address).start();
+    let cart = east.mesh.node("cart-1").may_run("cart").with_listener("orders").with("source = 'cart'\n").start();
+    cart.wait_for_endpoints("orders", 1).await;
+    assert_eq!(cart.call(get("/")).await.status, 200);
+
+    let standby = format!("starling.mesh/standby: {IMPORT}");
+    let file = east.mesh.file(&route("orders", &standby, "{ backendRefs: [{ name: orders, port: 80 }] }"));
+    let warning = format!("leads to {IMPORT}, which is not exported to cart");
+    let plan = format!("plan -f {file}");
+    wait_for("the warning", async { while !local.starling(&plan).await.stderr.contains(&warning) {} }).await;
+
+    let applied = east.mesh.signed(&east.host, &format!("apply -f {file}")).await.succeeds();
+    assert!(applied.stderr.contains(&warning), "{applied:?}");
+    shows(&local, "check", &[&warning]).await;
+}
+
+#[tokio::test]
+async fn plan_and_the_gate_apply_the_new_terms_of_a_link() {
+    let (west, east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    assert_eq!(east.call(get("/")).await.status, 200);
+
+    let narrowed =
+        west.mesh.file(&document("east", east.fingerprint(), "exports: [{ service: orders, from: [cart] }]"));
+    shows(&west.host, &format!("plan -f {narrowed}"), &["denied", "does not list the caller web"]).await;
+    west.mesh.signed(&west.host, &format!("apply -f {narrowed} --fail-on-denials")).await.fails(1, "would be denied");
+
+    let without_import = east.mesh.file(&document("west", west.fingerprint(), &west.dial()));
+    shows(&east.gateways[0], &format!("plan -f {without_import}"), &["denied", "orders is not imported"]).await;
+
+    let mistyped = west.mesh.file(&document("east", Hash([7; 32]), EXPORTS));
+    let applied = west.mesh.signed(&west.host, &format!("apply -f {mistyped}")).await.succeeds();
+    assert!(applied.stderr.contains("now names another mesh"), "{applied:?}");
+}
+
+#[tokio::test]
+async fn production_advice_keeps_the_pattern_of_a_gateway() {
+    let (west, east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    shows(&east.host, "check --production", &["--name gw-1 --service '*-at-west/*' --dir"]).await;
+    shows(&west.host, "check --production", &["--name gw-1 --service '*-at-east/*' --dir"]).await;
 }
 
 #[tokio::test]
@@ -216,6 +261,8 @@ async fn drained_gateway_gets_calls_only_while_no_other_can_take_them() {
     wait_for("the gateway gets calls", async { while avoids_it().await {} }).await;
 
     assert!(west.gateways[0].starling("drain").await.succeeds().stdout.contains("link east"));
+    shows(&west.host, "links", &["drained, up", "quic"]).await;
+    shows(&east.host, "links", &["gw-1 (drained)"]).await;
     wait_for("calls avoid the gateway", async { while !avoids_it().await {} }).await;
 
     west.gateways.remove(1).stop().await.unwrap();

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::site::{IMPORT, Site, connect};
 use crate::data_plane::nodes::Process;
+use crate::data_plane::restarts::{Server, assert_works};
 use crate::data_plane::takeover::{Load, Stream, backend};
 
 /// Starts the only gateway of a site again, in a process of its own.
@@ -40,4 +41,24 @@ async fn stream_and_requests_continue_while_both_gateways_are_taken_over() {
         stream.assert_works().await;
     }
     assert_eq!(load.stop().await, runs.load(Relaxed));
+}
+
+#[tokio::test]
+async fn connection_outlasts_the_retired_processes_of_both_gateways() {
+    let mut server = Server::start().await;
+    let mut west = Site::new(1, |host| host.offers_protocol("orders", server.0.address, "tcp")).await;
+    let mut east = Site::calling(1).await;
+    connect(&west, &east).await;
+
+    let gateways = [spawn_gateway(&mut west).await, spawn_gateway(&mut east).await];
+    east.host.wait_for_endpoints(IMPORT, 1).await;
+    let mut ends = server.connect(east.host.listener(IMPORT)).await;
+
+    let mut successors = Vec::new();
+    for mut gateway in gateways {
+        successors.push(gateway.take_over().await);
+        assert_works(&mut ends).await;
+        assert!(gateway.exit().await.success());
+        assert_works(&mut ends).await;
+    }
 }

@@ -35,6 +35,7 @@ parser.add_argument("--warm-up", type=int, default=0, help="seconds until the fi
 parser.add_argument("--binds-early", action="store_true", help="respond with 503 during the warm-up")
 parser.add_argument("--database", help="the name by which this client calls the database")
 parser.add_argument("--polls", action="store_true", help="hold a long poll")
+parser.add_argument("--calls-linked-mesh", action="store_true")
 options = parser.parse_args()
 
 journal = (SHARED / "journal.jsonl").open("ab", buffering=0)
@@ -72,8 +73,8 @@ def request(service, kind):
             call["error"] = f"{response.status} {body}"
 
 
-def connect_to_database():
-    with socket.create_connection((options.database, 5432), CALL_TIMEOUT) as connection:
+def connect_to_database(name):
+    with socket.create_connection((name, 5432), CALL_TIMEOUT) as connection:
         return connection.makefile("rw", buffering=1)
 
 
@@ -86,15 +87,15 @@ def write(connection, call):
 
 
 def write_once():
-    with recorded_call("db", "write") as call, connect_to_database() as connection:
+    with recorded_call("db", "write") as call, connect_to_database(options.database) as connection:
         write(connection, call)
 
 
-def hold_connection():
+def hold_connection(service, name):
     connection = None
     while True:
-        with recorded_call("db", "held") as call:
-            connection = connection or connect_to_database()
+        with recorded_call(service, "held") as call:
+            connection = connection or connect_to_database(name)
             write(connection, call)
 
         if connection and "error" in call:
@@ -121,6 +122,13 @@ def send_calls():
         if random.random() < 0.02:
             in_background(request, "orders", "pause")
         time.sleep(random.uniform(0.5, 1.5) * CALL_INTERVAL)
+
+
+def call_linked_mesh():
+    in_background(hold_connection, "ledger.default-at-west", "ledger.default-at-west.mesh")
+    for kind in itertools.cycle(["get", "post"]):
+        in_background(request, "stock.default-at-west", kind)
+        time.sleep(random.uniform(1, 2) * CALL_INTERVAL)
 
 
 class Service(http.server.BaseHTTPRequestHandler):
@@ -193,11 +201,13 @@ def main():
     if not options.binds_early:
         is_warm.wait()
 
-    server = Server(("0.0.0.0", options.port), Database if options.service == "db" else Service)
+    server = Server(("0.0.0.0", options.port), Database if options.service in ("db", "ledger") else Service)
     in_background(server.serve_forever)
     if options.database:
         in_background(send_calls)
-        in_background(hold_connection)
+        in_background(hold_connection, "db", options.database)
+    if options.calls_linked_mesh:
+        in_background(call_linked_mesh)
     if options.polls:
         in_background(hold_long_poll)
 

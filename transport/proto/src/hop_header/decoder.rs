@@ -186,6 +186,7 @@ fn read_request(
             39 => head.caller_pod = shared(value)?,
             40 => head.closes = value.bool()?,
             41 => head.names_instance = value.bool()?,
+            42 => head.link_loss = value.u32()?.cast_signed(),
             REQUEST_ACK_TAG => compression.encoder.on_acknowledged(value.fixed64()?),
             _ => {}
         }
@@ -220,6 +221,7 @@ fn read_response(
             12 => head.over_quota = value.bool()?,
             13 => head.reason = message.slice_ref(value.bytes()?),
             14 => head.tunnel = value.u64()?,
+            15 => head.link_down = value.bool()?,
             RESPONSE_ACK_TAG => compression.encoder.on_acknowledged(value.fixed64()?),
             _ => {}
         }

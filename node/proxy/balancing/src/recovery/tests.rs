@@ -8,7 +8,9 @@ use starling_proto::ErrorCode::{
 use super::CallKind::{self, Connection as Tcp, Flow as Udp, Idempotent as Put, NonIdempotent as Post, Safe as Get};
 use super::WaitFor;
 use super::world::End::{self, Failed, FailedOver, Served};
-use super::world::Fault::{Absence, Crash, Demotion, Outage, Overload, Reboot, Restart, Unavailable, Withdrawal};
+use super::world::Fault::{
+    Absence, Crash, Demotion, LinkOutage, Outage, Overload, Reboot, Restart, Unavailable, Withdrawal,
+};
 use super::world::{ALWAYS, Fault, GOSSIP, Host, Millis, Scenario, Trace};
 use crate::RetryPolicy;
 
@@ -44,6 +46,24 @@ fn check(scenario: &Scenario, rows: &[(&[CallKind], End, Millis)]) {
 fn program_is_down() {
     check(&Scenario::new([until(Crash, ALWAYS)]), &[(ALL, Failed(UpstreamConnect), 0)]);
     check(&Scenario::new([until(Crash, ALWAYS), Host::HEALTHY]), &[(ALL, Served(2), 0)]);
+}
+
+#[test]
+fn calls_wait_for_a_link_unless_another_gateway_or_a_standby_can_serve() {
+    let cut = |end| Scenario::new([until(LinkOutage, end); 2]);
+    let single = |end| Scenario::new([until(LinkOutage, end)]);
+    let refused = Failed(NotServedHere);
+
+    check(&single(20_000), &[(ALL_BUT_UDP, Served(1), 20)]);
+    check(&Scenario { policy: RetryPolicy::default().with_retries(0), ..single(20_000) }, &[(REQUESTS, Served(1), 20)]);
+    check(&cut(ALWAYS), &[(ALL_BUT_UDP, refused, 30)]);
+    check(&Scenario { timeout: Some(3_000), ..cut(ALWAYS) }, &[(ALL_BUT_UDP, refused, 3)]);
+    check(&Scenario { stopping_from: 2_000, ..cut(ALWAYS) }, &[(ALL_BUT_UDP, refused, 2)]);
+    check(&Scenario { can_replay: false, ..cut(ALWAYS) }, &[(REQUESTS, refused, 0)]);
+
+    check(&Scenario::new([until(LinkOutage, ALWAYS), Host::HEALTHY]), &[(ALL_BUT_UDP, Served(2), 0)]);
+    check(&Scenario { other_backend_from: Some(0), ..cut(ALWAYS) }, &[(REQUESTS, FailedOver, 0)]);
+    check(&Scenario { other_backend_from: Some(5_000), ..cut(ALWAYS) }, &[(REQUESTS, FailedOver, 5)]);
 }
 
 #[test]

@@ -55,6 +55,8 @@ pub(super) enum Fault {
     Absence,
     /// The agent keeps running, but no longer offers the program.
     Withdrawal,
+    /// The host is a gateway, and its link is down.
+    LinkOutage,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -215,7 +217,9 @@ impl World<'_> {
                     last = cause.error();
 
                     let can_replay = scenario.can_replay || kind.is_stream();
-                    let failure = AttemptFailure { endpoint: &endpoint.key, cause, can_replay, may_resume };
+                    let is_link_down = scenario.hosts[node(&endpoint) - 1].has(Fault::LinkOutage, 0, self.trace.time);
+                    let failure =
+                        AttemptFailure { endpoint: &endpoint.key, cause, can_replay, may_resume, is_link_down };
                     recovery.on_failure(failure, &mut self.situation(&mut cluster, deadline), rng)
                 }
                 Step::Wait(reason, until) => {

@@ -1,6 +1,7 @@
 //! The stream of a call to an imported service: its admission, its errors, and the relay of opaque bytes.
 
 use std::fmt::Display;
+use std::future::pending;
 use std::sync::Arc;
 
 use starling_balancing::KeyHash;
@@ -14,17 +15,25 @@ use starling_telemetry::{ByteCounts, RequestObserver};
 use crate::inbound::request::{InboundRequest, caller_has_left};
 use crate::inbound::tunnel;
 use crate::links::{CALLER_KEY, Import, Link, LinkStream, errors};
-use crate::relay::{Hop, record_end};
+use crate::parking::Parked;
+use crate::relay::{Hop, LinkEnd, LocalEnd, Relay, record_end};
 
 /// A call that the terms of its link allow.
 pub(in crate::inbound) struct ImportCall {
     pub(super) link: Arc<Link>,
     pub(super) stream: LinkStream,
+    /// The number that the other gateway has given the tunnel; 0 if it cannot pause.
+    pub(super) tunnel: u64,
 }
 
 impl ImportCall {
-    /// Opens the call's stream. Nothing is sent yet.
-    pub(super) async fn open(inbound: &InboundRequest, import: &Import, caller: &SendHalf) -> Result<Self, Failure> {
+    /// Opens the call's stream, to the gateway `peer` if there is one. Nothing is sent yet.
+    pub(super) async fn open(
+        inbound: &InboundRequest,
+        import: &Import,
+        peer: Option<&str>,
+        caller: &SendHalf,
+    ) -> Result<Self, Failure> {
         let links = &inbound.context.state.links;
         let source = inbound.permit.source();
         if source.is_some_and(|source| links.is_foreign(source)) {
@@ -37,10 +46,12 @@ impl ImportCall {
         let opened = tokio::select! {
             biased;
             _ = caller.stopped() => return Err(caller_has_left()),
-            opened = link.open(&import.service, inbound.endpoint.port) => opened,
+            opened = link.open(&import.service, inbound.endpoint.port, peer) => opened,
         };
-        let stream =
-            opened.map_err(|code| failure(import, code, "no connection to the other mesh can take the call"))?;
+        let stream = opened.map_err(|code| Failure {
+            is_link_down: peer.is_some() || link.is_interrupted(),
+            ..failure(import, code, "no connection to the other mesh can take the call")
+        })?;
 
         // The terms are checked only after the stream is open, because the terms of a gateway without a connection may be
         // outdated.
@@ -50,7 +61,42 @@ impl ImportCall {
             }
             LinkDenial::Caller { .. } | LinkDenial::Name(_) => failure(import, ErrorCode::Denied, denial),
         })?;
-        Ok(Self { link, stream })
+        Ok(Self { link, stream, tunnel: 0 })
+    }
+
+    /// Sends the head of a tunnel, and waits until a program of the other mesh has the connection. Gives up when `leave`
+    /// completes.
+    async fn request_tunnel(
+        &mut self,
+        import: &Import,
+        head: &v1::StreamHeader,
+        caller: &SendHalf,
+        leave: impl Future<Output = ()>,
+    ) -> Result<(), Failure> {
+        let LinkStream { send, recv, .. } = &mut self.stream;
+        let exchange = async {
+            let _outstanding = recv.connection().begin_call();
+            send.send_head(head).await?;
+            recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await
+        };
+        let response = tokio::select! {
+            biased;
+            response = exchange => response.ok(),
+            () = leave => None,
+            _ = caller.stopped() => return Err(caller_has_left()),
+        };
+
+        let response = response.ok_or_else(|| lost(import, &self.link, ErrorCode::ConnectionLost))?;
+        if !response.error.is_empty() {
+            return Err(remote_failure(import, response, ErrorCode::ConnectionLost));
+        }
+        self.tunnel = response.tunnel;
+        Ok(())
+    }
+
+    /// The number by which the calling node can pause the tunnel, or 0.
+    pub(in crate::inbound) const fn tunnel_for_caller(&self, inbound: &InboundRequest) -> u64 {
+        if self.tunnel == 0 { 0 } else { inbound.tunnel }
     }
 
     pub(in crate::inbound) const fn ends(&mut self) -> (&mut RecvHalf, &mut SendHalf) {
@@ -58,7 +104,7 @@ impl ImportCall {
         (&mut self.stream.recv, &mut self.stream.send)
     }
 
-    /// Relays opaque bytes until the connection ends, and records that.
+    /// Relays opaque bytes until the connection ends or pauses, and records that.
     pub(in crate::inbound) async fn relay(
         mut self,
         inbound: &InboundRequest,
@@ -66,18 +112,33 @@ impl ImportCall {
         counts: &ByteCounts,
         mut observer: RequestObserver,
     ) {
+        let state = &inbound.context.state;
         let link = Arc::clone(&self.link);
+        let pausable = state.pausable(self.tunnel_for_caller(inbound), hop.recv.connection());
+        let link_end = state.pausable(self.tunnel, &self.stream.session.connection).map(|end| LinkEnd::new(end, 0));
+
+        let local = LocalEnd::of_link(link_end.as_ref());
+        let relay = Relay { local, pausable: pausable.as_ref(), ..tunnel::server_relay(inbound, counts) };
         let hop = Hop { handover: tunnel::handover(inbound), ..hop };
         let relayed = tokio::select! {
-            relayed = tunnel::server_relay(inbound, counts).run(self.ends(), hop) => relayed.map(drop),
+            relayed = relay.run(self.ends(), hop) => relayed,
             denial = denied(inbound, &link) => Err(denial),
         };
 
-        if relayed.is_ok() {
-            // Wait until the other mesh has received everything, because this node may be about to stop.
-            let _ = self.stream.send.stopped().await;
+        match &relayed {
+            Ok(Some(paused)) if !paused.is_complete => {
+                let peer = self.stream.session.connection.peer().spiffe.to_string();
+                let onward = v1::ClientEnd { tunnel: self.tunnel, peer, ..Default::default() };
+                state.parking.park(Parked::Crossing(tunnel::server_end(inbound, Some(onward))));
+            }
+            Ok(None) => {
+                // Wait until the other mesh has received everything, because this node may be about to stop.
+                drop((pausable, link_end));
+                let _ = self.stream.send.stopped().await;
+            }
+            Ok(Some(_)) | Err(_) => {}
         }
-        record_end(&mut observer, relayed);
+        record_end(&mut observer, relayed.map(drop));
     }
 }
 
@@ -87,32 +148,51 @@ pub(in crate::inbound) async fn connect(
     import: &Import,
     caller: &SendHalf,
 ) -> Result<Box<ImportCall>, Failure> {
-    let mut call = ImportCall::open(inbound, import, caller).await?;
-    let LinkStream { send, recv, session, .. } = &mut call.stream;
+    let mut call = ImportCall::open(inbound, import, None, caller).await?;
     let head = v1::StreamHeader {
         protocol: v1::Protocol::Tcp.into(),
         source: inbound.head.source.clone(),
         destination: import.service.path().to_owned(),
         destination_port: inbound.endpoint.port.into(),
         speculative: inbound.head.speculative,
+        resumable: inbound.head.resumable,
         headers: vec![v1::Header { name: CALLER_KEY.into(), value: caller_key(inbound).into() }],
         ..Default::default()
     };
 
-    let exchange = async {
-        send.send_head(&head).await?;
-        recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await
+    let link = Arc::clone(&call.link);
+    let session = Arc::clone(&call.stream.session);
+    let stranded = link.stranded(&session, &import.service, inbound.endpoint.port, v1::LinkLoss::Leave);
+    call.request_tunnel(import, &head, caller, stranded).await?;
+    Ok(call.into())
+}
+
+/// Continues the paused tunnel `end` at the gateway that has its other part. If that may succeed later, the tunnel is parked
+/// again, and the error makes the calling node try again.
+pub(in crate::inbound) async fn resume(
+    inbound: &InboundRequest,
+    end: Box<v1::ServerEnd>,
+    caller: &SendHalf,
+) -> Result<Box<ImportCall>, Failure> {
+    let (Some(import), Some(onward)) = (inbound.endpoint.application.import(), &end.onward) else {
+        return Err(tunnel::unknown_tunnel());
     };
-    let response = tokio::select! {
-        biased;
-        response = exchange => response.map_err(|_| lost(import, ErrorCode::ConnectionLost))?,
-        () = call.link.stranded(session, &import.service, inbound.endpoint.port) => return Err(lost(import, ErrorCode::ConnectionLost)),
-        _ = caller.stopped() => return Err(caller_has_left()),
+
+    let reopening = async {
+        let mut call = ImportCall::open(inbound, import, Some(&onward.peer), caller).await?;
+        let head = v1::StreamHeader { resumes: onward.tunnel, ..Default::default() };
+        call.request_tunnel(import, &head, caller, pending()).await?;
+        Ok::<_, Failure>(call)
     };
-    if response.error.is_empty() {
-        Ok(call.into())
-    } else {
-        Err(remote_failure(import, response, ErrorCode::ConnectionLost))
+
+    match reopening.await {
+        Err(failure)
+            if failure.is_link_down || matches!(failure.code, ErrorCode::ConnectionLost | ErrorCode::Cancelled) =>
+        {
+            inbound.context.state.parking.park(Parked::Crossing(end));
+            Err(Failure { code: ErrorCode::ConnectionLost, is_link_down: true, ..failure })
+        }
+        reopened => reopened.map(Box::new),
     }
 }
 
@@ -135,8 +215,9 @@ pub(super) fn failure(import: &Import, code: ErrorCode, cause: impl Display) -> 
 }
 
 /// The failure of a call that was sent, and has no valid response.
-pub(super) fn lost(import: &Import, code: ErrorCode) -> Failure {
-    failure(import, code, "the call was sent to the other mesh, and its response was lost")
+pub(super) fn lost(import: &Import, link: &Link, code: ErrorCode) -> Failure {
+    let cause = "the call was sent to the other mesh, and its response was lost";
+    Failure { is_link_down: link.is_interrupted(), ..failure(import, code, cause) }
 }
 
 /// Translates an error response of the other mesh, without copying any of its text.
@@ -144,5 +225,12 @@ pub(super) fn remote_failure(import: &Import, head: v1::ResponseHead, if_lost: E
     let Failure { code, retry_after, grpc_status, .. } = Failure::from_head(head);
     let translated = errors::before_response(code, if_lost);
     let grpc_status = if translated == code { grpc_status } else { None };
-    Failure { retry_after, grpc_status, ..failure(import, translated, format_args!("the other mesh reports {code}")) }
+    // The other gateway stops, so its next process or another gateway will take the call.
+    let is_link_down = code == ErrorCode::Draining;
+    Failure {
+        retry_after,
+        grpc_status,
+        is_link_down,
+        ..failure(import, translated, format_args!("the other mesh reports {code}"))
+    }
 }

@@ -38,9 +38,10 @@ pub(in crate::inbound) async fn serve_http(
 ) {
     let method = str::from_utf8(&inbound.head.method).unwrap_or_default();
     let is_safe = import.is_repeatable || is_safe(method);
+    let on_loss = if is_safe { inbound.head.link_loss() } else { v1::LinkLoss::Wait };
     let if_lost = errors::for_lost_request(method, import.is_repeatable);
 
-    let mut exchange = Exchange { inbound, import, is_safe, if_lost, in_flight, send, observer };
+    let mut exchange = Exchange { inbound, import, on_loss, if_lost, in_flight, send, observer };
     let result = exchange.run(recv).await;
 
     let Exchange { send, mut observer, .. } = exchange;
@@ -58,8 +59,7 @@ pub(in crate::inbound) async fn serve_http(
 struct Exchange<'e> {
     inbound: &'e InboundRequest,
     import: &'e Import,
-    /// The request may run twice at the same time.
-    is_safe: bool,
+    on_loss: v1::LinkLoss,
     /// The code for the caller if the response is lost.
     if_lost: ErrorCode,
     in_flight: InFlight,
@@ -74,6 +74,7 @@ impl Exchange<'_> {
         let call = self.send_request(&mut recv).await.map_err(ExchangeFailure::BeforeResponse)?;
         let inbound = self.inbound;
         let link = Arc::clone(&call.link);
+        let _outstanding = call.stream.session.connection.begin_call();
 
         tokio::select! {
             biased;
@@ -96,7 +97,7 @@ impl Exchange<'_> {
         if !head.upgrade.is_empty() && !head.no_body {
             append_body(&mut body, head.content_length.min(MAX_REPLAY_BYTES as u64), recv).await?;
         }
-        let mut call = ImportCall::open(inbound, import, &self.send).await?;
+        let mut call = ImportCall::open(inbound, import, None, &self.send).await?;
 
         let trace = span.to_bytes_with(TraceContext::ingress_mode(&head.trace));
         let key = caller_key(inbound);
@@ -125,8 +126,10 @@ impl Exchange<'_> {
         if !request.upgrade.is_empty() {
             let LinkStream { send, recv: response, session, .. } = &mut call.stream;
             let reading = self.read_head(&call.link, session, response);
-            let head = beside(send.flush(), reading).await.map_err(ExchangeFailure::BeforeResponse)?;
+            let (mut head, tunnel) = beside(send.flush(), reading).await.map_err(ExchangeFailure::BeforeResponse)?;
             if head.status == 101 {
+                call.tunnel = tunnel;
+                head.tunnel = call.tunnel_for_caller(self.inbound);
                 self.send.send_head(&head).await.map_err(|error| ExchangeFailure::DuringResponse(cancelled(error)))?;
                 return Ok(Some((call, recv)));
             }
@@ -135,7 +138,7 @@ impl Exchange<'_> {
             return self.respond(head, call.stream.recv).await.map(|()| None).map_err(ExchangeFailure::DuringResponse);
         }
 
-        let LinkStream { mut send, recv: mut response, call: _outstanding, session } = call.stream;
+        let LinkStream { mut send, recv: mut response, session } = call.stream;
         let request_body = (!request.no_body).then(|| receive_body(request, recv, None, &mut self.observer).0);
         // If the upload fails, `send` is dropped unfinished, which cancels the request.
         let mut upload = pin!(maybe_done(async move {
@@ -145,7 +148,7 @@ impl Exchange<'_> {
         }));
 
         let reading = self.read_head(&call.link, &session, &mut response);
-        let head = beside(&mut upload, reading).await.map_err(ExchangeFailure::BeforeResponse)?;
+        let (head, _) = beside(&mut upload, reading).await.map_err(ExchangeFailure::BeforeResponse)?;
         beside(&mut upload, self.respond(head, response)).await.map_err(ExchangeFailure::DuringResponse)?;
 
         // A program may respond first, and read the body afterwards.
@@ -153,22 +156,23 @@ impl Exchange<'_> {
         Ok(None)
     }
 
-    /// Forwards interim responses, and returns the final head for the caller.
+    /// Forwards interim responses, and returns the final head for the caller, with the tunnel number of the other gateway.
     async fn read_head(
         &mut self,
         link: &Link,
         session: &Session,
         response: &mut RecvHalf,
-    ) -> Result<v1::ResponseHead, Failure> {
-        let Self { inbound, import, is_safe, if_lost, .. } = *self;
+    ) -> Result<(v1::ResponseHead, u64), Failure> {
+        let Self { inbound, import, on_loss, if_lost, .. } = *self;
+        let lost = || lost(import, link, if_lost);
         let mut interim_responses = 0;
 
         loop {
             let head: Head<v1::ResponseHead> = tokio::select! {
                 biased;
-                head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost(import, if_lost))?,
+                head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost())?,
                 _ = self.send.stopped() => return Err(caller_has_left()),
-                () = link.stranded(session, &import.service, inbound.endpoint.port), if is_safe => return Err(lost(import, if_lost)),
+                () = link.stranded(session, &import.service, inbound.endpoint.port, on_loss) => return Err(lost()),
             };
             if !head.error.is_empty() {
                 return Err(remote_failure(import, head.into(), if_lost));
@@ -176,13 +180,13 @@ impl Exchange<'_> {
 
             let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
             let is_switch = status == Some(StatusCode::SWITCHING_PROTOCOLS);
-            let Some(status) = status else { return Err(lost(import, if_lost)) };
+            let Some(status) = status else { return Err(lost()) };
             if head.invalid_header.is_some() || (is_switch && inbound.head.upgrade.is_empty()) {
-                return Err(lost(import, if_lost));
+                return Err(lost());
             }
             if is_switch || !status.is_informational() {
                 self.on_response(status, &head);
-                return Ok(self.for_caller(&head));
+                return Ok((self.for_caller(&head), head.tunnel));
             }
 
             interim_responses += 1;

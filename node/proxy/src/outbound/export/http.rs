@@ -15,9 +15,9 @@ use starling_proto::hop_header::{Head, ResponseHeaderFields};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, HeaderList, Known};
 
-use super::tcp;
+use super::tunnel::{relay, server_end};
 use crate::inbound::append_body;
-use crate::links::{CALLER_KEY, body, errors};
+use crate::links::{CALLER_KEY, Link, body, errors};
 use crate::outbound::detect::guard::Guard;
 use crate::outbound::dispatch::dispatch;
 use crate::outbound::request_body::RequestBody;
@@ -29,6 +29,7 @@ use crate::relay::MAX_REPLAY_BYTES;
 /// sent a final response.
 pub(super) async fn serve(
     context: &Arc<Context>,
+    link: &Link,
     caller: &Caller,
     destination: Destination,
     head: Head<v1::StreamHeader>,
@@ -76,10 +77,12 @@ pub(super) async fn serve(
                 Err(code) => send.reset(errors::during_response(code)),
             }
         }
-        (ProxyResponse::Tunnel(head, tunnel), Some(recv)) => {
+        (ProxyResponse::Tunnel(response, tunnel), Some(recv)) => {
             drop(drain_hold);
-            let _ = send.send_head(fields(&head, false, v1::Load::default())).await;
-            Box::pin(tcp::relay(*tunnel, Guard::Opaque, Bytes::new(), send, recv)).await;
+            let end = server_end(link, &head, &tunnel, recv.connection());
+            let response = ResponseHeaderFields { tunnel: end.tunnel, ..fields(&response, false, v1::Load::default()) };
+            let _ = send.send_head(response).await;
+            Box::pin(relay(*tunnel, end, Guard::Opaque, Bytes::new(), send, recv)).await;
         }
         (ProxyResponse::Reset, _) => return Err(Failure::new(ErrorCode::Fault, "a fault resets the request")),
         _ => return Err(Failure::new(ErrorCode::UpstreamProtocol, "the response switches protocols")),

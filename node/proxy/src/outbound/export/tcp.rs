@@ -8,22 +8,25 @@ use starling_http::Failure;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Protocol};
 
-use crate::links::SILENCE_TIMEOUT;
+use super::tunnel::{relay, server_end};
+use crate::links::Link;
 use crate::outbound::detect::guard::{Guard, OnRequestLine};
-use crate::outbound::tcp::{self, Tunnel};
+use crate::outbound::tcp;
 use crate::outbound::{Caller, Context, Destination};
 use crate::relay::{FirstBytes, wait_for_use};
 
 /// Opens a stream to the service, and relays the connection. Returns an error only before it has sent anything.
 pub(super) async fn serve(
     context: &Arc<Context>,
+    link: &Link,
     caller: &Caller,
     to: &Destination,
-    is_speculative: bool,
+    head: &v1::StreamHeader,
     send: &mut SendHalf,
     mut recv: RecvHalf,
 ) -> Result<(), Failure> {
     recv.mark_as_tunnel();
+    let is_speculative = head.speculative;
     let opened = tokio::select! {
         opened = tcp::open_with(context, caller, to, Protocol::Tcp, is_speculative) => opened,
         _ = send.stopped() => return Ok(()),
@@ -43,7 +46,8 @@ pub(super) async fn serve(
         Protocol::Detect => Guard::Undecided(Vec::new(), OnRequestLine::Watch),
         Protocol::Http | Protocol::Http2 | Protocol::Grpc => Guard::Undecided(Vec::new(), OnRequestLine::Reset),
     };
-    let _ = send.send_head(&v1::ResponseHead::default()).await;
+    let end = server_end(link, head, &tunnel, recv.connection());
+    let _ = send.send_head(&v1::ResponseHead { tunnel: end.tunnel, ..Default::default() }).await;
 
     let mut buffered = Bytes::new();
     if is_speculative {
@@ -61,19 +65,7 @@ pub(super) async fn serve(
     }
 
     if buffered.is_empty() || guard.inspect(&buffered).is_ok() {
-        relay(tunnel, guard, buffered, send, recv).await;
+        relay(tunnel, end, guard, buffered, send, recv).await;
     }
     Ok(())
-}
-
-/// Relays opaque bytes until the connection ends. `buffered` was read from `recv` before.
-pub(super) async fn relay(tunnel: Tunnel, mut guard: Guard, buffered: Bytes, send: &mut SendHalf, mut recv: RecvHalf) {
-    recv.mark_as_tunnel();
-    let drain = tunnel.context.state.outside_drain.clone();
-    tunnel.relay_between((guard.watch(&mut recv), &mut *send), None, buffered).await;
-
-    if drain.is_started() {
-        let _until_received = drain.hold();
-        let _ = tokio::time::timeout(SILENCE_TIMEOUT, send.stopped()).await;
-    }
 }

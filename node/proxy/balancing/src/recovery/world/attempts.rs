@@ -130,7 +130,7 @@ impl World<'_> {
         let (end, result) = match Some(host.fault).filter(|fault| host.has(*fault, 0, time)) {
             Some(Fault::Crash | Fault::Reboot) => (time, failed(ErrorCode::UpstreamConnect)),
             Some(Fault::Overload) => (time, failed(ErrorCode::Overloaded)),
-            Some(Fault::Demotion | Fault::Withdrawal) => (time, failed(ErrorCode::NotServedHere)),
+            Some(Fault::Demotion | Fault::Withdrawal | Fault::LinkOutage) => (time, failed(ErrorCode::NotServedHere)),
             Some(Fault::Restart) if time < host.from + SILENCE => (time, failed(ErrorCode::Draining)),
             Some(Fault::Restart | Fault::Absence) => (time, failed(ErrorCode::ConnectFailed)),
             Some(Fault::Outage) if time >= host.from + SILENCE => (time, failed(ErrorCode::ConnectTimeout)),
@@ -157,7 +157,7 @@ impl World<'_> {
         let (end, result) = match host.fault {
             Fault::Crash if is_hit => (host.from, failed(ErrorCode::UpstreamReset)),
             Fault::Reboot if is_hit => (host.from, failed(ErrorCode::ConnectionLost)),
-            Fault::Outage if is_hit => (host.until.max(sent + host.latency), Ok(())),
+            Fault::Outage | Fault::LinkOutage if is_hit => (host.until.max(sent + host.latency), Ok(())),
             _ => (sent + host.latency, Ok(())),
         };
         self.trace.runs.push((sent, end));
