@@ -82,6 +82,12 @@ impl LinkUpdater {
     async fn update(&mut self) {
         self.gateway.update_exports(&self.membership.view().load());
 
+        // The end of this process closes the links. If the imports became unhealthy through that, callers would not wait for
+        // the next process.
+        if self.proxy.drain.is_started() {
+            return;
+        }
+
         let imports = self.gateway.update_imports().await;
         if imports != self.imports {
             let name = InstanceName::default_for(self.proxy.identity.load().spiffe().node(), None);

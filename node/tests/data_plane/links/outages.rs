@@ -6,7 +6,7 @@ use super::chaos::{cut, wait_until_lost};
 use super::site::{IMPORT, linked};
 use crate::data_plane::backend::{Backend, holding_backend, status_backend};
 use crate::data_plane::client::{expect, expect_reset, get, post, send_bytes, with_headers};
-use crate::data_plane::nodes::{eventually, wait_for};
+use crate::data_plane::nodes::{TestMesh, eventually, wait_for};
 use crate::data_plane::restarts::Server;
 use crate::data_plane::routes::route;
 
@@ -28,6 +28,24 @@ async fn unsent_requests_wait_at_the_calling_node_and_run_once() {
 
     assert_eq!([small.status, large.status, once.status], [200; 3]);
     assert_eq!(served.load(Relaxed), 3);
+}
+
+#[tokio::test]
+async fn request_waits_for_the_only_gateway_while_its_agent_is_stopped() {
+    let (backend, served) = status_backend(200).await;
+    let (_west, mut east) = linked(1, backend.address, "http").await;
+    let gateway = east.gateways.remove(0);
+    let setup = gateway.setup().clone();
+    gateway.stop().await.unwrap();
+    eventually("the caller loses the import", || east.host.endpoints(IMPORT).is_empty()).await;
+
+    // A call that waits only for a restart of the program fails after 5 s.
+    let restart = async {
+        tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+        TestMesh::restart(&setup)
+    };
+    assert_eq!(tokio::join!(east.call(post("/", "order")), restart).0.status, 200);
+    assert_eq!(served.load(Relaxed), 1);
 }
 
 #[tokio::test]
