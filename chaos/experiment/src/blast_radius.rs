@@ -1,4 +1,5 @@
-//! The limit on the faults of a live mesh: together with dead endpoints, they take at most half of each service.
+//! The limit on the faults of a live mesh: together with dead endpoints, they take at most half of the endpoints of
+//! each service, and fail at most half of its calls.
 //!
 //! `own` faults are those of this command, and `running` faults are all that are in effect. A fault of links acts on the
 //! network between two groups of hosts, its sides. A fault of requests acts on the calls to a service.
@@ -10,15 +11,19 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_admin::{Client, ClientError, EndpointReport, MemberReport, MemberState};
-use starling_history::{EndpointId, EventKind, EventReport, HOUR};
-use starling_proto::{MeshName, Port, Protocol, ServiceName};
+use starling_history::{Counts, EndpointId, EventKind, EventReport, HOUR};
+use starling_proto::{MeshName, Port, Protocol, ServiceName, node_list};
 use starling_routes::Fault;
 
 use self::pool::{Loss, Pool};
 
+/// The share that must remain, less a margin for rounding.
+const HALF: f64 = 0.5 - 1e-9;
 /// The event of an outage can be read at most this long after gossip has reported it.
 const MAX_EVENT_DELAY: Duration = Duration::from_secs(10);
 const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The calls of this many seconds show which hosts call a service.
+const RECENT_SECONDS: u64 = 60;
 
 /// The endpoints of all services, as they were before the faults hid some of them.
 #[derive(Debug, Default)]
@@ -29,8 +34,17 @@ pub struct BlastRadius {
     this: String,
     /// The endpoints of each service by port; `None` for the default ports.
     services: BTreeMap<ServiceName, BTreeMap<Option<Port>, Pool>>,
+    /// The number of recent calls to each service, by the host of the caller.
+    calls: BTreeMap<ServiceName, BTreeMap<String, u64>>,
     /// Hosts that a fault has separated from this one. Their endpoints vanish from its view even if they are healthy.
     hidden: BTreeSet<String>,
+}
+
+/// Hosts that are on the same side of each fault of links, and so reach the same hosts.
+struct Viewpoint<'r> {
+    hosts: BTreeSet<&'r String>,
+    /// The hosts behind the faults, each with the share of the round trips to it that still succeed.
+    cut: BTreeMap<&'r String, f64>,
 }
 
 impl BlastRadius {
@@ -46,6 +60,18 @@ impl BlastRadius {
 
         for service in client.services().await? {
             radius.read_service(client, service.name).await?;
+        }
+
+        for (node, timeline) in client.mesh_timeline(RECENT_SECONDS, &[], &[]).await?.nodes {
+            for (service, seconds) in
+                timeline.services.iter().filter_map(|(name, seconds)| Some((name.parse().ok()?, seconds)))
+            {
+                radius
+                    .calls
+                    .entry(service)
+                    .or_default()
+                    .insert(node.clone(), seconds.values().map(Counts::calls).sum());
+            }
         }
 
         if !down.is_empty() {
@@ -71,7 +97,7 @@ impl BlastRadius {
         Ok(())
     }
 
-    /// Describes the first service that `own` faults affect and that loses more than half of its capacity. Dead endpoints
+    /// Describes the first service that `own` faults affect and that loses more than half of its capacity or calls. Dead endpoints
     /// and all `running` faults count. `None` if the limit holds.
     pub fn excess(&self, own: &[&Fault], running: &[&Fault]) -> Option<String> {
         for links in own.iter().filter_map(|fault| fault.links.as_ref()) {
@@ -80,17 +106,30 @@ impl BlastRadius {
             }
         }
 
-        let cut = self.cut_off(running);
+        let viewpoints = self.viewpoints(running);
         self.concerned(own).into_iter().find_map(|service| {
+            let of_requests = running.iter().filter(|fault| fault.services.contains(&service));
+            let passing: f64 = of_requests.map(|fault| 1.0 - fault.failing_share()).product();
+            let request_failures =
+                (passing < 1.0).then(|| format!("{:.0}% of the requests failing", (1.0 - passing) * 100.0));
+
             // A service is judged by its worst port.
             let ports = self.services.get(&service).into_iter().flatten();
-            let losses = ports.map(|(port, pool)| (*port, pool.loss(&cut)));
+            let losses = ports.map(|(port, pool)| (*port, self.typical_loss(pool, &viewpoints)));
             let (port, loss) =
                 losses.min_by(|(_, a), (_, b)| a.share_left().total_cmp(&b.share_left())).unwrap_or_default();
 
-            let of_requests = running.iter().filter(|fault| fault.services.contains(&service));
-            let passing: f64 = of_requests.map(|fault| 1.0 - fault.failing_share()).product();
-            let left = passing * loss.share_left();
+            if passing * loss.share_left() >= HALF {
+                let (share, hosts) = self.stranded_calls(&service, &viewpoints);
+                let cause = format!(
+                    "{:.0}% of its recent calls come from {}, which would reach no endpoint",
+                    share * 100.0,
+                    node_list(hosts)
+                );
+                let causes: Vec<_> = [cause].into_iter().chain(request_failures).collect();
+                return (passing * (1.0 - share) < HALF)
+                    .then(|| format!("{service} loses more than half: {}", causes.join(", ")));
+            }
 
             let Loss { all, dead, apart, lossy, .. } = loss;
             let port = port.map(|port| format!(":{}", port.number)).unwrap_or_default();
@@ -98,34 +137,84 @@ impl BlastRadius {
                 (apart > 0).then(|| format!("{apart} of {all} endpoints cut off")),
                 (lossy > 0).then(|| format!("{lossy} of {all} endpoints losing packets")),
                 (dead > 0).then(|| format!("{dead} of {all} endpoints dead")),
-                (passing < 1.0).then(|| format!("{:.0}% of the requests failing", (1.0 - passing) * 100.0)),
+                request_failures,
             ];
             let causes = causes.into_iter().flatten().collect::<Vec<_>>().join(", ");
-            (left < 0.5 - 1e-9).then(|| format!("{service}{port} loses more than half: {causes}"))
+            Some(format!("{service}{port} loses more than half: {causes}"))
         })
     }
 
-    /// The services that lose endpoints or requests through these faults. A delay or a latency causes no loss.
+    /// The smallest loss that at least half of the hosts do not exceed.
+    fn typical_loss(&self, pool: &Pool, viewpoints: &[Viewpoint<'_>]) -> Loss {
+        let mut losses: Vec<_> =
+            viewpoints.iter().map(|viewpoint| (pool.loss(&viewpoint.cut), viewpoint.hosts.len())).collect();
+        losses.sort_by(|(a, _), (b, _)| b.share_left().total_cmp(&a.share_left()));
+
+        let mut counted = 0;
+        let typical = losses.into_iter().find(|(_, hosts)| {
+            counted += hosts;
+            counted * 2 >= self.hosts.len()
+        });
+        typical.map(|(loss, _)| loss).unwrap_or_default()
+    }
+
+    /// The share of the recent calls to a service whose hosts would reach none of its endpoints, and these hosts.
+    fn stranded_calls<'r>(&'r self, service: &ServiceName, viewpoints: &[Viewpoint<'r>]) -> (f64, Vec<&'r String>) {
+        let pool = self.services.get(service).and_then(|ports| ports.get(&None));
+        let Some((calls, pool)) = self.calls.get(service).zip(pool) else { return (0.0, Vec::new()) };
+
+        let stranded = viewpoints.iter().filter(|viewpoint| pool.loss(&viewpoint.cut).share_left() <= 0.0);
+        let hosts: Vec<_> =
+            stranded.flat_map(|viewpoint| &viewpoint.hosts).copied().filter(|host| calls.contains_key(*host)).collect();
+        let lost: u64 = hosts.iter().map(|host| calls[*host]).sum();
+        (lost as f64 / calls.values().sum::<u64>().max(1) as f64, hosts)
+    }
+
+    /// The services that lose requests through these faults, or endpoints for their callers or for the largest group of hosts.
+    /// A delay or a latency causes no loss.
     fn concerned(&self, faults: &[&Fault]) -> BTreeSet<ServiceName> {
-        let cut = self.cut_off(faults);
-        let of_links = self.services.iter().filter(|(_, ports)| ports.values().any(|pool| pool.has_any_host(&cut)));
+        let viewpoints = self.viewpoints(faults);
+        let largest = viewpoints.iter().map(|viewpoint| viewpoint.hosts.len()).max();
+        let loses_endpoints = |service: &ServiceName, pool: &Pool| {
+            let callers = || self.calls.get(service).into_iter().flat_map(BTreeMap::keys);
+            let matters = |viewpoint: &&Viewpoint<'_>| {
+                Some(viewpoint.hosts.len()) == largest || callers().any(|host| viewpoint.hosts.contains(host))
+            };
+            viewpoints.iter().filter(matters).any(|viewpoint| pool.has_any_host(&viewpoint.cut))
+        };
+
+        let of_links =
+            self.services.iter().filter(|(service, ports)| ports.values().any(|pool| loses_endpoints(service, pool)));
         let of_requests = faults.iter().filter(|fault| fault.failing_share() > 0.0).flat_map(|fault| &fault.services);
         of_links.map(|(service, _)| service).chain(of_requests).cloned().collect()
     }
 
-    /// The hosts on the smaller side of each fault of links, with the share of their round trips that still succeed. Of
-    /// two equal sides, the first counts.
-    fn cut_off(&self, faults: &[&Fault]) -> BTreeMap<&String, f64> {
-        let mut cut = BTreeMap::new();
-        for links in faults.iter().filter_map(|fault| fault.links.as_ref()).filter(|links| links.failing_share() > 0.0)
-        {
-            let side = |index| self.hosts.iter().filter(move |(name, zone)| links.side_of((name, zone)) == Some(index));
-            let smaller_side = usize::from(side(1).count() < side(0).count());
-            for (name, _) in side(smaller_side) {
-                *cut.entry(name).or_insert(1.0) *= 1.0 - links.failing_share();
-            }
+    /// Groups the hosts by their sides of the faults that lose packets.
+    fn viewpoints(&self, faults: &[&Fault]) -> Vec<Viewpoint<'_>> {
+        let all_links: Vec<_> = faults
+            .iter()
+            .filter_map(|fault| fault.links.as_ref())
+            .filter(|links| links.failing_share() > 0.0)
+            .collect();
+        let mut groups: BTreeMap<Vec<Option<usize>>, BTreeSet<&String>> = BTreeMap::new();
+        for (name, zone) in &self.hosts {
+            groups.entry(all_links.iter().map(|links| links.side_of((name, zone))).collect()).or_default().insert(name);
         }
-        cut
+
+        let mut viewpoints = Vec::new();
+        for (own_sides, hosts) in &groups {
+            let mut cut = BTreeMap::new();
+            for (other_sides, others) in &groups {
+                let sides = all_links.iter().zip(own_sides.iter().zip(other_sides));
+                let between = sides.filter(|(_, (own, other))| own.is_some() && other.is_some() && own != other);
+                let passing: f64 = between.map(|(links, _)| 1.0 - links.failing_share()).product();
+                if passing < 1.0 {
+                    cut.extend(others.iter().map(|host| (*host, passing)));
+                }
+            }
+            viewpoints.push(Viewpoint { hosts: hosts.clone(), cut });
+        }
+        viewpoints
     }
 
     async fn read_service(&mut self, client: &Client, service: ServiceName) -> Result<(), ClientError> {
@@ -311,9 +400,22 @@ mod tests {
     }
 
     #[test]
-    fn smaller_side_is_the_one_that_is_cut_off() {
-        let most = cut(&["a", "b", "c", "d", "e"]);
-        assert_eq!(mesh(&[]).excess(&[&most], &[&most]), None);
+    fn order_of_the_sides_does_not_matter() {
+        for sides in [[&["a", "b", "c"][..], &["d", "e", NODE]], [&["a", "b", "c", "d", "e"], &[NODE]]] {
+            assert_eq!(sides.map(cut).map(|fault| mesh(&[]).excess(&[&fault], &[&fault])), [None, None]);
+        }
+    }
+
+    #[test]
+    fn calls_that_would_reach_no_endpoint_count_on_both_sides() {
+        let mut radius = mesh(&[]);
+        radius.calls.insert("orders".parse().unwrap(), [("a".to_owned(), 10), ("e".to_owned(), 90)].into());
+
+        let message = "orders loses more than half: 90% of its recent calls come from e, which would reach no endpoint";
+        assert_eq!(excess_without(&radius, "e"), message);
+        let others = cut(&["a", "b", "c", "d", NODE]);
+        assert_eq!(radius.excess(&[&others], &[&others]).unwrap(), message);
+        assert_eq!(excess_without(&radius, "a"), "");
     }
 
     #[test]

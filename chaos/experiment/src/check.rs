@@ -1,7 +1,7 @@
 //! The checks of a run, and their results.
 
 use serde::ser::SerializeStruct;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// A test case of the reports.
 #[derive(Debug, Clone)]
@@ -14,10 +14,12 @@ pub struct Check {
     pub detail: String,
     /// Time at which the check began to fail, in Unix milliseconds.
     pub at: u64,
+    /// The check only asks whether the fault with this name has hit any traffic.
+    pub fault: Option<String>,
 }
 
 /// The result of a [`Check`], worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckResult {
     /// The experiment could not be carried out.
@@ -25,7 +27,7 @@ pub enum CheckResult {
     /// The services did not meet the requirement.
     Failed,
     /// The run has no evidence either way. Released versions know this as a failure, so JSON has a field of its own for it.
-    #[serde(rename = "failed")]
+    #[serde(rename(serialize = "failed"))]
     Inconclusive,
     /// The services met the requirement.
     Passed,
@@ -51,8 +53,8 @@ impl CheckResult {
 
 impl Check {
     /// A check without a name.
-    pub(crate) fn new(result: CheckResult, at: u64, detail: impl Into<String>) -> Self {
-        Self { name: String::new(), result, detail: detail.into(), at }
+    pub fn new(result: CheckResult, at: u64, detail: impl Into<String>) -> Self {
+        Self { name: String::new(), result, detail: detail.into(), at, fault: None }
     }
 
     pub(crate) fn passed(detail: impl Into<String>) -> Self {
@@ -68,7 +70,9 @@ impl Check {
         Self::new(CheckResult::Skipped, 0, "the run ended before")
     }
 
-    pub(crate) fn named(self, name: String) -> Self {
+    /// Sets the name.
+    #[must_use]
+    pub fn named(self, name: String) -> Self {
         Self { name, ..self }
     }
 }
@@ -80,6 +84,9 @@ impl Serialize for Check {
         check.serialize_field("result", &self.result)?;
         check.serialize_field("inconclusive", &(self.result == CheckResult::Inconclusive))?;
         check.serialize_field("detail", &self.detail)?;
+        if let Some(fault) = &self.fault {
+            check.serialize_field("fault", fault)?;
+        }
         check.end()
     }
 }

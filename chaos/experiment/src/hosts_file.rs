@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,7 @@ use starling_launcher::{MAX_HOSTS, NodeConfig};
 use starling_proto::{Finding, InstanceName, Protocol, ServiceName};
 use toml::Table;
 
-use crate::{read_duration, unknown};
+use crate::{Layout, read_duration, unknown};
 
 /// Name of the agent among the programs of a host.
 pub(crate) const AGENT: &str = "agent";
@@ -27,6 +28,8 @@ pub struct HostsFile {
     pub(crate) services: Vec<ServiceSpec>,
     /// A command that runs on the machine first, with its network.
     pub(crate) setup: Option<String>,
+    /// Directories of which each host has its own, empty copy.
+    pub(crate) private: Vec<PathBuf>,
     /// Configuration of every agent.
     config: Table,
     /// Files with documents.
@@ -78,6 +81,9 @@ impl HostsFile {
             )]
         } else if file.services.len() > MAX_SERVICES {
             vec![Finding::error_at("services", format!("the limit is {MAX_SERVICES}"), "")]
+        } else if let Some(path) = file.private.iter().find(|path| !path.is_absolute() || !path.is_dir()) {
+            let cause = format!("{} is not the absolute path of a directory", shown(&path.to_string_lossy()));
+            vec![Finding::error_at("private", cause, "write private: [/tmp, /run]")]
         } else {
             file.problems_of_services()
         };
@@ -91,6 +97,11 @@ impl HostsFile {
             (1..=*count).map(|number| (format!("{zone}-{number}"), zone.clone())).collect::<Vec<_>>()
         };
         self.zones.iter().flat_map(of_zone).collect()
+    }
+
+    /// The hosts and their programs.
+    pub fn layout(&self) -> Layout {
+        Layout::new(self.hosts(), &self.services)
     }
 
     /// Time that each program has until it listens.
@@ -186,6 +197,14 @@ impl HostsFile {
 }
 
 impl ServiceSpec {
+    /// Its name in process steps and logs.
+    pub(crate) fn program_name(&self) -> String {
+        match &self.instance {
+            Some(instance) => format!("{}@{instance}", self.name),
+            None => self.name.to_string(),
+        }
+    }
+
     pub(crate) fn runs_on(&self, host: &str, zone: &str) -> bool {
         self.hosts.as_ref().is_none_or(|names| names.iter().any(|name| name == host || name == zone))
     }

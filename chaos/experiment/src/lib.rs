@@ -3,14 +3,16 @@
 //! A [`Scenario`] has steps, probes and expectations. A [`Player`] plays it, and starts and ends its faults through a
 //! [`FaultInjector`]. Its [`Probe`]s and a [`RunRecorder`] measure the calls meanwhile. The result is a [`RunOutcome`],
 //! from which [`html`] and [`junit`] write reports. [`FaultLimits`] bound the faults on a live mesh. [`VirtualHosts`]
-//! run the programs of a [`HostsFile`] on one machine.
+//! run the programs of a [`HostsFile`] on one machine. A [`SearchFile`] generates scenarios with random faults.
 
 mod blast_radius;
 mod check;
+mod client;
 mod crashes;
 mod error;
 mod hosts_file;
 mod injector;
+mod layout;
 mod limits;
 mod note;
 mod outcome;
@@ -18,13 +20,16 @@ mod placement;
 mod player;
 mod probe;
 mod recorder;
+mod register;
 mod report;
 mod requirement;
 mod scenario;
+mod search;
 mod selection;
 mod series;
 mod shell;
 mod virtual_hosts;
+mod workload;
 mod workplace;
 mod writes;
 
@@ -35,20 +40,23 @@ pub use check::{Check, CheckResult, Verdict};
 pub use error::{RunError, RunErrorKind};
 pub use hosts_file::HostsFile;
 pub use injector::{FaultInjector, HEALING_TIMEOUT, Injection, fault_name};
+pub use layout::Layout;
 pub use limits::{FaultLimits, MAX_UNFORCED_DURATION, active_time};
 pub use note::{Note, NoteKind, NoteSource};
 pub use outcome::{FaultRun, RunOutcome, StepRun};
 pub use player::{LiveFigures, Player, RunObserver};
 pub use recorder::RunRecorder;
-pub use report::{MESH_ONLY, html, junit};
+pub use register::{Anomaly, AnomalyKind, AnomalyOperation, KeyHistory, Outcome as OperationOutcome};
+pub use report::{MESH_ONLY, html, html_with_replay, junit};
 pub use scenario::{PlannedFault, Probe, Scenario, Step, When, namespace_of_fault};
+pub use search::{Purpose, Replay, Replayer, ReportedCheck, RoundResult, Schedule, SearchFile, Shrunk, shrink};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 pub use series::{CallSeries, Figures, Subject};
 use starling_documents::{read_spec, shown, unquote};
 use starling_proto::{Finding, duration, nearest};
-pub use virtual_hosts::{HostsKeeper, InternalCommand, RestoreGuard, VirtualHost, VirtualHosts};
+pub use virtual_hosts::{HostsKeeper, HostsOptions, InternalCommand, RestoreGuard, VirtualHost, VirtualHosts};
 pub use writes::{WriteRecord, WritesReport};
 
 /// Deserializes a whole file. Unknown keys are errors.

@@ -11,11 +11,12 @@ use crate::check::{Check, CheckResult, Verdict};
 use crate::note::Note;
 use crate::placement::Placement;
 use crate::recorder::NodeRecord;
+use crate::register::{Anomaly, KeyHistory};
 use crate::requirement::Requirement;
 use crate::scenario::{Expectation, Scenario};
 use crate::selection::Selections;
 use crate::series::{CallSeries, Figures, Subject};
-use crate::writes::WritesReport;
+use crate::writes::{WriteRecord, WritesReport};
 
 /// Maximum number of services in tables and charts, beside those that the scenario names.
 const MAX_SHOWN_SERVICES: usize = 12;
@@ -41,8 +42,12 @@ pub struct RunOutcome {
     pub warnings: Vec<String>,
     /// The output of commands and programs, sorted by time after [`RunOutcome::judge`].
     pub notes: Vec<Note>,
-    /// One for each probe with `write`.
+    /// One for each probe that was checked for lost writes.
     pub writes: Vec<WritesReport>,
+    /// The violations of linearizability, at most one for each key.
+    pub anomalies: Vec<Anomaly>,
+    /// One for each key of the probes with `check: register`.
+    pub histories: Vec<KeyHistory>,
     /// Faults have acted only on the traffic that passes through agents.
     pub is_mesh_only: bool,
     pub(crate) selections: Selections,
@@ -103,6 +108,13 @@ impl FaultRun {
 }
 
 impl RunOutcome {
+    /// The record of a run that has left no result, with the cause as its only check.
+    pub fn of_error(name: &str, cause: &str) -> Self {
+        let now = starling_proto::clock::now_millis();
+        let check = Check::new(CheckResult::Error, now, cause).named("run".to_owned());
+        Self { name: name.to_owned(), period: now..now, checks: vec![check], ..Self::default() }
+    }
+
     /// Adds the checks of all expectations and faults, and sorts the checks.
     pub fn judge(&mut self, scenario: &Scenario) {
         let completed = |name: &str| self.steps.iter().find(|step| step.name == name && step.is_complete);
@@ -132,6 +144,7 @@ impl RunOutcome {
             // A fault may have the name of one that has ended, but JUnit needs unique names.
             let earlier = self.faults[..index].iter().filter(|other| other.name == run.name).count();
             let number = if earlier > 0 { format!(" ({})", earlier + 1) } else { String::new() };
+            let check = Check { fault: Some(run.name.clone()), ..check };
             self.checks.push(check.named(format!("fault {}{number}: hits something", run.name)));
         }
 
@@ -232,6 +245,18 @@ impl RunOutcome {
     /// The result of the first problem, or else `Passed`. Never [`CheckResult::Skipped`].
     pub fn verdict(&self) -> Verdict {
         self.first_problem().map_or(CheckResult::Passed, |check| check.result)
+    }
+
+    /// The times of the acknowledged writes of a probe on one host that the store has lost.
+    pub(crate) fn lost_writes_of(&self, subject: &Subject) -> Vec<u64> {
+        let copy = self.probe_copies.iter().find(|copy| copy.subject == *subject);
+        let is_of_probe =
+            |name: &String| copy.map_or(*subject == Subject::Probe(name.clone()), |copy| copy.probe == *name);
+
+        let lost = self.writes.iter().filter(|report| is_of_probe(&report.probe)).flat_map(|report| &report.lost);
+        lost.filter(|write| copy.is_none_or(|copy| write.host.as_ref() == Some(&copy.host)))
+            .map(WriteRecord::at)
+            .collect()
     }
 
     /// Whether the subject is a probe, or a service that a fault or an expectation names.

@@ -1,7 +1,9 @@
 //! Plays a scenario: runs its steps and probes, records the calls, and always ends its faults.
 
 mod faults;
+mod start;
 mod steps;
+mod warnings;
 mod watch;
 
 use std::cell::{Cell, RefCell};
@@ -15,12 +17,16 @@ use starling_proto::duration::whole_millis;
 use starling_proto::{clock, duration};
 use tokio::time::{Instant, sleep};
 
+use crate::client::ClientFailure;
 use crate::note::{NoteKind, NoteSource};
 use crate::outcome::ProbeCopy;
 use crate::placement::Placement;
 use crate::probe::{Attempt, Prober};
+use crate::register::RegisterVerdict;
+use crate::scenario::Model;
+use crate::workload::Workload;
 use crate::workplace::Workplace;
-use crate::writes::{Store, WriteLog};
+use crate::writes::Store;
 use crate::{
     Check, CheckResult, FaultInjector, FaultRun, Figures, RunError, RunErrorKind, RunOutcome, RunRecorder, Scenario,
     Step, StepRun, Subject, When, crashes,
@@ -28,8 +34,6 @@ use crate::{
 
 /// Time between two tests of a condition that the run waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// On virtual hosts younger than this, a probe that fails at the start is tried again: a cluster listens before it has a leader.
-const WARM_UP_TIME: Duration = Duration::from_secs(15);
 
 /// Receives the progress of a run.
 pub trait RunObserver {
@@ -51,6 +55,8 @@ pub struct LiveFigures {
     pub step: String,
     /// Probes and named services first, then services with failures.
     pub subjects: Vec<(Subject, Figures)>,
+    /// Members that do not respond, so that their calls are missing.
+    pub silent: Vec<String>,
 }
 
 /// Plays a scenario once, and records the result.
@@ -59,6 +65,9 @@ pub struct Player<'r, I> {
     injector: &'r I,
     observer: &'r dyn RunObserver,
     workplace: Arc<Workplace>,
+    /// One for each probe.
+    workloads: Vec<Arc<Workload>>,
+    client_failure: Arc<ClientFailure>,
     /// One for each probe and each of its hosts.
     probers: Vec<Prober>,
     created: Instant,
@@ -92,12 +101,15 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             selections: parking_lot::Mutex::default(),
         });
 
+        let client_failure = Arc::default();
+        let mut workloads = Vec::new();
         let mut probers = Vec::new();
         for probe in &scenario.probes {
-            let writes = Arc::new(WriteLog::new());
+            let workload = Arc::new(Workload::new(probe, &workplace, &client_failure)?);
             for host in probe.senders(hosts) {
-                probers.push(Prober::new(probe, host, injector.client(), &workplace, &writes)?);
+                probers.push(Prober::new(host, injector.client(), &workplace, &workload)?);
             }
+            workloads.push(workload);
         }
 
         Ok(Self {
@@ -105,6 +117,8 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             injector,
             observer,
             workplace,
+            workloads,
+            client_failure,
             probers,
             created: Instant::now(),
             outcome: RefCell::default(),
@@ -149,6 +163,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
         let mut result = tokio::select! {
             biased;
             signal = next_signal() => Err(RunError::ended_by(signal)),
+            cause = self.client_failure.wait() => Err(RunError::not_tested(cause)),
             result = self.play() => result,
             failure = self.watch(&mut recorder) => Err(failure),
             () = sleep(limit) => Err(timed_out(&format!("the run takes longer than {}", duration::format_compound(limit)))),
@@ -172,6 +187,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             result = result.inspect_err(|_| self.observer.cleanup_failed(&failure)).and(Err(failure));
         }
         let result = conclude(&mut outcome, self.scenario, result);
+        self.add_warnings(&mut outcome);
         (outcome, result)
     }
 
@@ -187,7 +203,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
 
         for step in &self.scenario.steps {
             for prober in self.probers.iter().filter(|prober| prober.probe().when() == When::Continuous) {
-                prober.set_repeating(prober.probe().during.is_empty() || prober.probe().during.contains(&step.name));
+                prober.set_repeating(prober.probe().runs_during(&step.name));
             }
             self.play_step(step).await?;
         }
@@ -195,84 +211,50 @@ impl<'r, I: FaultInjector> Player<'r, I> {
         join_all(self.probers.iter().map(Prober::drain)).await;
         self.heal(&self.all_faults()).await?;
 
-        self.check_writes().await;
-        self.check_probes("end", CheckResult::Failed, |prober| matches!(prober.probe().when(), When::End | When::Edge))
-            .await;
+        self.check_stores().await;
+        let at_end = self.probers.iter().filter(|prober| matches!(prober.probe().when(), When::End | When::Edge));
+        let checks =
+            join_all(at_end.map(async |prober| self.check_of(prober, prober.attempt().await, When::End))).await;
+        self.outcome.borrow_mut().checks.extend(checks);
         Ok(())
     }
 
-    /// Returns whether the programs, the stores and the probes work.
-    async fn check_start(&self) -> bool {
-        let has_passed = || self.outcome.borrow().checks.iter().all(|check| check.result == CheckResult::Passed);
-        if let Some(hosts) = &self.workplace.hosts {
-            crashes::check_before(hosts, self.scenario, &mut self.outcome.borrow_mut());
+    /// The check of a probe at the start or at the end. Also keeps the output of the attempt.
+    fn check_of(&self, prober: &Prober, Attempt { output, failure }: Attempt, time: When) -> Check {
+        if failure.is_some() || !prober.probe().show {
+            self.add_note(prober.source(NoteKind::Probe), &output, failure.is_some());
         }
 
-        // A cluster may still be forming, so the other probes run once it takes writes.
-        for store in self.stores().filter(|store| store.probe.during.is_empty() && has_passed()) {
-            let check = match store.wait_until_ready().await {
-                Ok(()) => Check::new(CheckResult::Passed, clock::now_millis(), ""),
-                Err(cause) => Check::new(CheckResult::Error, clock::now_millis(), cause),
-            };
-            self.outcome.borrow_mut().checks.push(check.named(format!("start: probe {}", store.probe.name)));
-        }
-
-        let at_start = |prober: &Prober| match prober.probe().when() {
-            When::Continuous => prober.probe().during.is_empty() && prober.probe().write.is_none(),
-            when => matches!(when, When::Start | When::Edge),
-        };
-        if has_passed() {
-            self.check_probes("start", CheckResult::Error, at_start).await;
-        }
-        has_passed()
+        let (time, on_failure) =
+            if time == When::Start { ("start", CheckResult::Error) } else { ("end", CheckResult::Failed) };
+        let result = if failure.is_none() { CheckResult::Passed } else { on_failure };
+        Check::new(result, clock::now_millis(), failure.unwrap_or_default())
+            .named(format!("{time}: {}", prober.subject()))
     }
 
-    /// Runs each selected probe and adds its check. `time` is `start` or `end`, and begins the name of the check.
-    async fn check_probes(&self, time: &str, on_failure: CheckResult, is_selected: impl Fn(&Prober) -> bool) {
-        let check = async |prober: &Prober| {
-            let mut attempt = prober.attempt().await;
-            while attempt.failure.is_some() && self.is_warming_up() {
-                sleep(POLL_INTERVAL).await;
-                attempt = prober.attempt().await;
-            }
+    /// Reads the stores after the last step, and looks for lost writes.
+    async fn check_stores(&self) {
+        join_all(self.registers().map(Workload::read_registers)).await;
 
-            let Attempt { output, failure } = attempt;
-            if failure.is_some() || !prober.probe().show {
-                self.add_note(prober.source(NoteKind::Probe), &output, failure.is_some());
-            }
-
-            let result = if failure.is_none() { CheckResult::Passed } else { on_failure };
-            let check = Check::new(result, clock::now_millis(), failure.unwrap_or_default());
-            check.named(format!("{time}: {}", prober.subject()))
-        };
-
-        let checks = join_all(self.probers.iter().filter(|prober| is_selected(prober)).map(check)).await;
-        self.outcome.borrow_mut().checks.extend(checks);
-    }
-
-    fn is_warming_up(&self) -> bool {
-        self.outcome.borrow().steps.is_empty()
-            && self.workplace.hosts.as_ref().is_some_and(|hosts| hosts.age() < WARM_UP_TIME)
-    }
-
-    async fn check_writes(&self) {
-        let steps: Vec<_> = self.outcome.borrow().steps.iter().map(|step| step.period.clone()).collect();
         let zero = self.outcome.borrow().period.start;
-        for store in self.stores() {
-            let (check, report) = store.check(&steps, zero).await;
+        for workload in self.workloads.iter().filter(|workload| workload.probe.checks_lost_writes()) {
+            let steps = self.outcome.borrow().steps.clone().into_iter();
+            let steps: Vec<_> =
+                steps.filter(|step| workload.probe.runs_during(&step.name)).map(|step| step.period).collect();
+            let (check, report) = Store(workload).check(&steps, zero).await;
 
             let mut outcome = self.outcome.borrow_mut();
-            outcome.checks.push(check.named(format!("probe {}: no lost writes", store.probe.name)));
+            outcome.checks.push(check.named(format!("probe {}: no lost writes", workload.probe.name)));
             outcome.writes.extend(report);
         }
     }
 
-    /// One for each probe with `write`.
-    fn stores(&self) -> impl Iterator<Item = Store<'_>> {
-        self.scenario.probes.iter().filter(|probe| probe.write.is_some()).filter_map(|probe| {
-            let prober = self.probers.iter().find(|prober| prober.probe().name == probe.name)?;
-            Some(Store { probe, log: prober.writes(), workplace: &self.workplace })
-        })
+    /// One for each probe with `check: register`.
+    fn registers(&self) -> impl Iterator<Item = &Workload> {
+        self.workloads
+            .iter()
+            .map(|workload| &**workload)
+            .filter(|workload| workload.probe.check == Some(Model::Register))
     }
 
     /// Adds the records of the probes and of the virtual hosts to the outcome.
@@ -294,6 +276,14 @@ impl<'r, I: FaultInjector> Player<'r, I> {
                     subject: prober.subject(),
                 });
             }
+        }
+
+        // An anomaly stands even if the run has broken off.
+        for workload in self.registers() {
+            let RegisterVerdict { check, anomalies, histories } = workload.judge_registers(outcome.period.start);
+            outcome.checks.push(check.named(format!("probe {}: linearizable", workload.probe.name)));
+            outcome.anomalies.extend(anomalies);
+            outcome.histories.extend(histories);
         }
 
         outcome.selections = self.workplace.selections.lock().clone();
@@ -334,9 +324,8 @@ impl<I> Player<'_, I> {
 fn conclude(outcome: &mut RunOutcome, scenario: &Scenario, played: Result<(), RunError>) -> Result<(), RunError> {
     if let Some(failure) = played.as_ref().err().filter(|failure| !failure.message.is_empty()) {
         let step = outcome.steps.last().filter(|step| !step.is_complete).map_or("run", |step| &step.name);
-        let name = step.to_owned();
-        let detail = failure.message.clone();
-        outcome.checks.push(Check { name, result: CheckResult::Error, detail, at: outcome.period.end });
+        let check = Check::new(CheckResult::Error, outcome.period.end, &failure.message).named(step.to_owned());
+        outcome.checks.push(check);
     }
 
     outcome.judge(scenario);

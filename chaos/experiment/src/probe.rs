@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
@@ -22,12 +22,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::note::{Note, NoteKind, NoteSource};
-use crate::scenario::{HttpProbe, MeshProbe, Probe};
+use crate::scenario::{CLIENTS_PER_HOST, HttpProbe, MeshProbe, Probe};
 use crate::series::{CallSeries, Subject};
 use crate::shell::{Capture, one_line, within};
 use crate::virtual_hosts::VirtualHost;
+use crate::workload::Workload;
 use crate::workplace::Workplace;
-use crate::writes::WriteLog;
 
 /// Maximum length of a shown output, in characters.
 const MAX_SHOWN_CHARACTERS: usize = 200;
@@ -57,7 +57,7 @@ struct Shared {
     in_flight: Arc<Semaphore>,
     series: Mutex<CallSeries>,
     shown: Mutex<ShownOutput>,
-    writes: Arc<WriteLog>,
+    workload: Arc<Workload>,
 }
 
 /// The changes of the output of a probe with `show`.
@@ -84,13 +84,12 @@ impl Attempt {
 }
 
 impl Prober {
-    /// `host`: one of the probe's senders. `admin`: the agent of this host. `writes`: shared by all hosts of the probe.
+    /// `host`: one of the probe's senders. `admin`: the agent of this host. `workload`: shared by all hosts of the probe.
     pub(crate) fn new(
-        probe: &Probe,
         host: Option<&VirtualHost>,
         admin: Client,
         workplace: &Arc<Workplace>,
-        writes: &Arc<WriteLog>,
+        workload: &Arc<Workload>,
     ) -> io::Result<Self> {
         let network = host.map(|host| File::open(host.namespaces.proc_directory().join("ns/net"))).transpose()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -112,7 +111,7 @@ impl Prober {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let shared = Shared {
-            probe: probe.clone(),
+            probe: workload.probe.clone(),
             host: host.cloned(),
             workplace: Arc::clone(workplace),
             admin: host.map_or(admin, VirtualHost::client),
@@ -120,7 +119,7 @@ impl Prober {
             in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize)),
             series: Mutex::new(CallSeries::of_probe()),
             shown: Mutex::default(),
-            writes: Arc::clone(writes),
+            workload: Arc::clone(workload),
         };
         Ok(Self { shared: Arc::new(shared), runtime: handle, repetition: Mutex::default(), thread })
     }
@@ -137,17 +136,12 @@ impl Prober {
 
     /// The owner of its series.
     pub(crate) fn subject(&self) -> Subject {
-        Subject::Probe(self.probe().name_on(self.host()))
+        Subject::Probe(self.probe().name_on(self.host().map(|host| &*host.name)))
     }
 
     /// The source of a note with its output.
     pub(crate) fn source(&self, kind: NoteKind) -> NoteSource {
         self.shared.source(kind)
-    }
-
-    /// The writes of the probe on all its hosts.
-    pub(crate) fn writes(&self) -> &WriteLog {
-        &self.shared.writes
     }
 
     /// The changes of its output, if the probe has `show`.
@@ -207,6 +201,11 @@ impl Shared {
     /// Starts attempts at the probe's rate. A slow response does not delay the next attempt, so the figures match what
     /// users see.
     async fn repeat(self: Arc<Self>) {
+        if self.probe.client.is_some() {
+            join_all((0..CLIENTS_PER_HOST).map(|copy| self.drive_client(copy))).await;
+            return;
+        }
+
         let mut ticks = tokio::time::interval(self.probe.interval());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
@@ -232,6 +231,26 @@ impl Shared {
         }
     }
 
+    /// Sends the requests of one client, one at a time. Random gaps keep the clients from running in step.
+    async fn drive_client(self: &Arc<Self>, copy: usize) {
+        while let Ok(permit) = Arc::clone(&self.in_flight).acquire_owned().await {
+            let next_start = Instant::now() + self.probe.interval().mul_f64(rand::random_range(0.0..2.0));
+            let this = Arc::clone(self);
+
+            // In a task of its own, the request is completed even if the repetition stops.
+            let request = tokio::spawn(async move {
+                let start = clock::now_millis();
+                let timer = Instant::now();
+                if let Some(result) = this.workload.operate(this.host.as_ref(), copy).await {
+                    this.series.lock().add_attempt(start, timer.elapsed(), result.err());
+                }
+                drop(permit);
+            });
+            let _ = request.await;
+            tokio::time::sleep_until(next_start).await;
+        }
+    }
+
     async fn attempt(&self) -> Attempt {
         let timeout = self.probe.timeout();
         let mut output = String::new();
@@ -242,7 +261,7 @@ impl Shared {
                 within(timeout, async { self.compare(mesh).await.map_err(|error| error.to_string()) }).await
             }
             Probe { run: Some(script), .. } => self.run(script, &mut output).await,
-            _ => self.writes.write(&self.probe, self.host.as_ref(), &self.workplace).await.map(drop),
+            _ => self.workload.attempt(self.host.as_ref()).await,
         };
         Attempt { output, failure: result.err() }
     }

@@ -1,5 +1,6 @@
 //! The reports of a run: `JUnit` XML for CI, and one HTML file without scripts or external resources.
 
+mod anomaly;
 mod text;
 mod timeline;
 
@@ -16,6 +17,8 @@ pub const MESH_ONLY: &str = "on a live mesh, a fault affects only traffic that p
                              programs that dial each other directly, such as the members of a database cluster, do not notice it";
 /// Maximum number of writes in a list of the HTML report.
 const MAX_LISTED_WRITES: usize = 2_000;
+/// The place of the replay command. The texts of users cannot contain it, because they are escaped.
+const REPLAY_PLACEHOLDER: &str = "<!--replay-->";
 
 /// Renders a test suite with a test case for each check.
 pub fn junit(outcome: &RunOutcome) -> String {
@@ -61,7 +64,7 @@ pub fn junit(outcome: &RunOutcome) -> String {
     .to_string()
 }
 
-/// The verdict, a timeline, the checks, the lost writes, the output of commands, and the figures of each step.
+/// The verdict, the anomalies, a timeline, the checks, the lost writes, the output of commands, and the figures of each step.
 pub fn html(outcome: &RunOutcome) -> String {
     fmt::from_fn(|f| {
         let name = Text(&outcome.name);
@@ -75,7 +78,9 @@ pub fn html(outcome: &RunOutcome) -> String {
             include_str!("report/style.css")
         )?;
         write_verdict(f, outcome)?;
+        outcome.anomalies.iter().take(1).try_for_each(|first| anomaly::write(f, outcome, first))?;
         timeline::write(f, outcome)?;
+        outcome.anomalies.iter().skip(1).try_for_each(|other| anomaly::write(f, outcome, other))?;
         write_checks(f, outcome)?;
         outcome.writes.iter().try_for_each(|report| write_writes(f, report))?;
         write_notes(f, outcome)?;
@@ -83,6 +88,12 @@ pub fn html(outcome: &RunOutcome) -> String {
         writeln!(f, "</main>\n</html>")
     })
     .to_string()
+}
+
+/// Adds the command that replays a failure to a report of [`html`]. `rate` says how often that command has failed.
+pub fn html_with_replay(report: &str, command: &str, rate: &str) -> String {
+    let replay = format!("<p class=\"replay\">Replay: <code>{}</code><br>{}</p>", Text(command), Text(rate));
+    report.replacen(REPLAY_PLACEHOLDER, &replay, 1)
 }
 
 fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
@@ -98,7 +109,20 @@ fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Resul
         outcome.checks.len()
     )?;
 
-    if let Some(Check { name, result, detail, at }) = outcome.first_problem() {
+    if let Some(anomaly) = outcome.anomalies.first() {
+        writeln!(
+            f,
+            "<section class=\"problem\"><h2>Not linearizable, at {:.1} s</h2><p class=\"lead\"><b>{}</b>: {}.</p>{REPLAY_PLACEHOLDER}</section>",
+            anomaly.seconds(),
+            Text(anomaly.title()),
+            Text(&anomaly.summary)
+        )?;
+    }
+
+    // After an anomaly, only an error is news. Other failures are in the table of the checks.
+    let problem =
+        outcome.first_problem().filter(|check| outcome.anomalies.is_empty() || check.result == CheckResult::Error);
+    if let Some(Check { name, result, detail, at, .. }) = problem {
         let title = match result {
             CheckResult::Error => "The experiment stopped",
             CheckResult::Inconclusive => "No evidence",
@@ -109,7 +133,7 @@ fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Resul
         let detail = Text(detail);
         writeln!(
             f,
-            "<section class=\"problem\"><h2>{title}, at {at:.1} s</h2><p><b>{name}</b></p><p>{detail}</p></section>"
+            "<section class=\"problem\"><h2>{title}, at {at:.1} s</h2><p><b>{name}</b></p><p>{detail}</p>{REPLAY_PLACEHOLDER}</section>"
         )?;
     }
 
@@ -120,12 +144,29 @@ fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Resul
 }
 
 fn write_checks(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
-    writeln!(f, "<section><h2>Checks</h2><table><tr><th>result<th>check<th>measured")?;
-    for Check { name, result, detail, .. } in &outcome.checks {
-        let result = result.as_str();
-        writeln!(f, "<tr><td><span class=\"pill {result}\">{result}</span><td>{}<td>{}", Text(name), Text(detail))?;
+    let table = |f: &mut fmt::Formatter<'_>, checks: &[&Check]| {
+        writeln!(f, "<table><tr><th>result<th>check<th>measured")?;
+        for Check { name, result, detail, .. } in checks {
+            let result = result.as_str();
+            writeln!(f, "<tr><td><span class=\"pill {result}\">{result}</span><td>{}<td>{}", Text(name), Text(detail))?;
+        }
+        writeln!(f, "</table>")
+    };
+    let (problems, others): (Vec<_>, Vec<_>) =
+        outcome.checks.iter().partition(|check| check.result < CheckResult::Passed);
+
+    writeln!(f, "<section><h2>Checks</h2>")?;
+    if problems.is_empty() {
+        table(f, &others)?;
+    } else {
+        table(f, &problems)?;
+        if !others.is_empty() {
+            writeln!(f, "<details><summary>Passed or skipped: {}</summary>", others.len())?;
+            table(f, &others)?;
+            writeln!(f, "</details>")?;
+        }
     }
-    writeln!(f, "</table></section>")
+    writeln!(f, "</section>")
 }
 
 fn write_writes(f: &mut fmt::Formatter<'_>, report: &WritesReport) -> fmt::Result {
@@ -227,7 +268,26 @@ mod tests {
             outcome.notes.push(NoteSource::new(kind, hostile, Some(hostile)).note(1, hostile, false));
         }
 
-        for report in [junit(&outcome), html(&outcome)] {
+        let text = || hostile.to_owned();
+        let operation = crate::AnomalyOperation {
+            client: text(),
+            request: text(),
+            outcome: crate::OperationOutcome::Unknown,
+            result: text(),
+            start: 1.0,
+            end: None,
+            is_culprit: true,
+        };
+        let kind = crate::AnomalyKind::StaleRead;
+        outcome.anomalies.push(crate::Anomaly {
+            probe: text(),
+            key: text(),
+            kind,
+            summary: text(),
+            operations: vec![operation],
+        });
+
+        for report in [junit(&outcome), html_with_replay(&html(&outcome), hostile, hostile)] {
             assert!(report.contains("&#34;&#62;&#60;script&#62;&#38;\u{FFFD}\u{FFFD}]]&#62;"), "{report}");
             assert!(!report.contains("<script") && !report.contains(['\0', '\u{1b}']), "{report}");
         }

@@ -5,6 +5,7 @@ mod probe;
 mod step;
 mod validation;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -12,16 +13,17 @@ use serde_json::Value;
 use starling_proto::{Finding, ServiceName};
 
 pub(crate) use self::expectation::Expectation;
-pub(crate) use self::probe::{HttpProbe, MeshProbe};
+pub(crate) use self::probe::{CLIENTS_PER_HOST, HttpProbe, MAX_OPERATIONS, MeshProbe, Model};
 pub use self::probe::{Probe, When};
 use self::step::DEFAULT_STEP_TIMEOUT;
-pub(crate) use self::step::{FaultStep, StepAction};
+pub(crate) use self::step::{FaultStep, StepAction, is_variable_name};
 pub use self::step::{Step, namespace_of_fault};
+pub(crate) use self::validation::MAX_RUN_TIME;
 use crate::read_duration;
 use crate::selection::Selections;
 
 const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_mins(15);
-const MAX_STEPS: usize = 200;
+pub(crate) const MAX_STEPS: usize = 200;
 const MAX_PROBES: usize = 32;
 
 /// A valid scenario.
@@ -32,6 +34,8 @@ pub struct Scenario {
     pub name: String,
     #[serde(deserialize_with = "read_duration")]
     timeout: Option<Duration>,
+    /// The directory in which commands run, relative to that of the file.
+    pub directory: PathBuf,
     /// In the order of the file.
     pub probes: Vec<Probe>,
     /// In the order in which they run.
@@ -45,6 +49,11 @@ pub struct Scenario {
 impl Scenario {
     /// Validates a file. `default_name` applies if it has no `name`.
     pub fn read(file: &Value, default_name: &str) -> Result<Self, Vec<Finding>> {
+        if file.get("random").is_some() {
+            let hint = "`starling chaos search SERVICES FILE` plays this file";
+            return Err(vec![Finding::error_at("random", "a scenario has no random faults", hint)]);
+        }
+
         let mut scenario: Self = crate::read_file(file)?;
         for (key, count, limit) in
             [("steps", scenario.steps.len(), MAX_STEPS), ("probes", scenario.probes.len(), MAX_PROBES)]
@@ -211,6 +220,8 @@ mod tests {
             (json!({"name": "p", "write": "true"}), "probes[0]: write and read belong together"),
             (json!({"name": "p", "write": "true", "read": " "}), "probes[0].read: the command is empty"),
             (json!({"name": "p", "write": "true", "read": "true", "when": "end"}), "probes[0]: write and show need"),
+            (json!({"name": "p", "client": "true"}), "probes[0]: client and check belong together"),
+            (json!({"name": "p", "client": "true", "check": "set", "when": "end"}), "probes[0]: client needs"),
             (json!({"name": "p", "run": "true", "hosts": []}), "probes[0]: a list of hosts is empty"),
             (json!({"name": "p", "run": "true", "host": "$leader"}), "probes[0]: a probe starts before any host"),
         ] {
@@ -222,12 +233,22 @@ mod tests {
     #[test]
     fn live_mesh_refuses_steps_of_virtual_hosts_and_unknown_services() {
         let step = json!({"kill": {"hosts": ["a"]}, "expect": [{"service": "order", "success": "99%"}]});
-        let problems =
-            Scenario::read(&json!({"steps": [step]}), "file").unwrap().unknown_names(&["orders".to_owned()], None);
+        let scenario = Scenario::read(&json!({"steps": [step]}), "file").unwrap();
+        let problems = [scenario.unknown_services(&["orders".to_owned()]), scenario.unknown_hosts(None)].concat();
         assert_eq!(
             problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
             ["steps[0].expect[0].service: there is no service 'order'", "steps[0].kill: this needs virtual hosts"]
         );
+    }
+
+    #[test]
+    fn more_than_a_million_planned_operations_are_refused() {
+        let excess = |rate: u32| {
+            let probe = json!({"name": "p", "client": "true", "check": "register", "rate": rate});
+            Scenario::read(&json!({"probes": [probe], "steps": [{"wait": "10m"}]}), "").unwrap().excess_operations(None)
+        };
+        assert!(excess(800).is_empty());
+        assert_eq!(excess(1000)[0].message, "its clients would send 1200000 requests, and the limit is 1000000");
     }
 
     #[test]

@@ -55,13 +55,20 @@ impl Selections {
         self.0.iter().map(|(step, hosts)| (&**step, hosts.join(" ")))
     }
 
-    /// The spec of a fault with the chosen hosts in place of `$STEP`. A step that has not run yet stands for no host.
+    /// The spec of a fault with the chosen hosts in place of `$STEP`. A step that has not run yet stands for no host. A
+    /// chosen host leaves a side that names it literally, so one side can list all hosts for "the rest".
     pub(crate) fn apply_to(&self, spec: &Value) -> Value {
         let mut spec = spec.clone();
         let sides = spec.get_mut("between").and_then(Value::as_array_mut).into_iter().flatten();
+        let lists: Vec<_> = sides.filter_map(|side| side.get_mut("nodes")).collect();
 
-        for nodes in sides.filter_map(|side| side.get_mut("nodes")) {
-            let entries: Vec<String> = serde_json::from_value(nodes.take()).unwrap_or_default();
+        let entries_of = |nodes: &Value| -> Vec<String> { serde_json::from_value(nodes.clone()).unwrap_or_default() };
+        let mut steps: Vec<_> = lists.iter().flat_map(|nodes| entries_of(nodes)).collect();
+        steps.retain(|entry| step_of(entry).is_some());
+
+        for nodes in lists {
+            let mut entries = entries_of(nodes);
+            entries.retain(|entry| !self.expand(&steps).any(|chosen| chosen == entry));
             *nodes = self.expand(&entries).cloned().collect();
         }
         spec

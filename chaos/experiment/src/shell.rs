@@ -14,11 +14,19 @@ use starling_proto::duration;
 const MAX_ERROR_CHARACTERS: usize = 300;
 /// A report has this many bytes of the end of each output.
 const REPORTED_TAIL_BYTES: u64 = 16 << 10;
+const MAX_FILE_NAME_CHARACTERS: usize = 60;
 /// Maximum size of an output that is parsed, in MiB.
-const MAX_PARSED_MIB: u64 = 64;
+pub(crate) const MAX_PARSED_MIB: u64 = 64;
 
 /// Kills a process group on drop.
-struct Group(Pid);
+pub(crate) struct Group(Pid);
+
+impl Group {
+    /// The group that a child leads; `None` if it has been waited for.
+    pub(crate) fn of(child: &tokio::process::Child) -> Option<Self> {
+        child.id().map(|id| Self(Pid::from_raw(id.cast_signed())))
+    }
+}
 
 impl Drop for Group {
     fn drop(&mut self) {
@@ -49,7 +57,7 @@ impl Capture {
             command.stdout(self.stdout.try_clone()?).stderr(self.stderr.try_clone()?);
 
             let mut child = command.spawn()?;
-            let _group = child.id().map(|id| Group(Pid::from_raw(id.cast_signed())));
+            let _group = Group::of(&child);
             child.wait().await
         };
 
@@ -105,7 +113,14 @@ pub(crate) fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn last_lines(output: &str) -> String {
+/// A user's name for something, as a part of a file name.
+pub(crate) fn file_name(name: &str) -> String {
+    let safe = |character: char| if character.is_ascii_alphanumeric() || character == '-' { character } else { '_' };
+    name.chars().take(MAX_FILE_NAME_CHARACTERS).map(safe).collect()
+}
+
+/// The end of an output, on one line.
+pub(crate) fn last_lines(output: &str) -> String {
     let mut lines = output.lines().rev().map(one_line).filter(|line| !line.is_empty());
     let mut text: String = lines.next().unwrap_or_default().chars().take(MAX_ERROR_CHARACTERS).collect();
 

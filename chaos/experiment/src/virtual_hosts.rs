@@ -4,9 +4,11 @@
 //! each program. They exist while their [`HostsKeeper`] keeps a pipe open, and it holds a lock on the directory for as long.
 
 mod directory;
+mod evidence;
 mod host;
 mod internal;
 mod keeper;
+mod private;
 mod process_tree;
 mod processes;
 mod program;
@@ -14,7 +16,6 @@ mod restore_guard;
 mod supervisor;
 mod switch;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -26,16 +27,17 @@ use serde::{Deserialize, Serialize};
 use starling_history::FaultsReport;
 use starling_proto::clock;
 
-use self::directory::{DIRECTORY_VARIABLE, STATE_FILE, keeper_of};
+use self::directory::{DIRECTORY_VARIABLE, STATE_FILE};
 pub use self::host::VirtualHost;
 use self::internal::HOST_VARIABLE;
 pub use self::internal::InternalCommand;
-pub use self::keeper::HostsKeeper;
+pub use self::keeper::{HostsKeeper, HostsOptions};
 pub(crate) use self::processes::ProcessChange;
 pub(crate) use self::program::Program;
 pub(crate) use self::restore_guard::RUN_VARIABLE;
 pub use self::restore_guard::RestoreGuard;
 pub(crate) use self::supervisor::Exit;
+use crate::Layout;
 use crate::hosts_file::ServiceSpec;
 use crate::selection::{HostFilter, Selections};
 
@@ -55,10 +57,7 @@ pub struct VirtualHosts {
 impl VirtualHosts {
     /// The hosts that this process runs on, or else those of the working directory.
     pub fn find() -> anyhow::Result<Option<Self>> {
-        let directory = directory::current()?;
-        if keeper_of(&directory)?.is_none() {
-            return Ok(None);
-        }
+        let Some(directory) = directory::running()? else { return Ok(None) };
 
         let state = fs::read(directory.join(STATE_FILE)).context("the virtual hosts are still starting")?;
         let found: Self = serde_json::from_slice(&state).context("another version has started the virtual hosts")?;
@@ -187,7 +186,7 @@ impl VirtualHosts {
         }
 
         let mut path = self.directory.join("bin:").into_os_string();
-        path.push(env::var_os("PATH").unwrap_or_default());
+        path.push(starling_launcher::system_path());
         command.env("PATH", path).env("STARLING_ADMIN", host.socket()).env(DIRECTORY_VARIABLE, &self.directory);
         command.env(HOST_VARIABLE, &host.name).env("HOSTNAME", &host.name).env("CHAOS_ZONE", &host.zone);
         command.env("CHAOS_ADDRESS", host.address.to_string());
@@ -213,9 +212,14 @@ impl VirtualHosts {
         Ok(())
     }
 
-    /// The names of all hosts and zones.
-    pub(crate) fn places(&self) -> BTreeSet<&str> {
-        self.hosts.iter().flat_map(|host| [&*host.name, &*host.zone]).collect()
+    /// The hosts and their programs.
+    pub fn layout(&self) -> Layout {
+        Layout::new(self.hosts.iter().map(|host| (host.name.clone(), host.zone.clone())), &self.services)
+    }
+
+    /// A path that this process and the commands on the hosts can both use, and that is removed with the hosts.
+    pub fn shared_path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
     }
 
     /// The programs of all hosts.

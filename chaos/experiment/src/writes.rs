@@ -4,6 +4,7 @@ mod log;
 mod report;
 mod store;
 
-pub(crate) use self::log::WriteLog;
+pub(crate) use self::log::{FIRST_VALUES, WriteLog};
+pub(crate) use self::report::values_in;
 pub use self::report::{WriteRecord, WritesReport};
 pub(crate) use self::store::Store;

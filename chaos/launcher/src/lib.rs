@@ -32,7 +32,7 @@ pub use config::{
     GOSSIP_PORT, NodeConfig, QUIC_PORT, ServiceConfig, free_address, keep_addresses_after_exec, loopback_address,
 };
 pub use host::{Host, MAX_HOSTS, NOBODY, Net, Output, Partition, Program};
-pub use namespaces::{HostsError, NamespaceId, namespace_of, process_ids};
+pub use namespaces::{HostsError, NamespaceId, namespace_of, process_ids, system_path};
 pub use pair::{Agent, Pair, PairPlan};
 pub use process::{Process, memory, wait_until};
 

@@ -1,7 +1,7 @@
 //! Network, mount, IPC and UTS namespaces without names. A holder process keeps them, and cleans up when a pipe closes, so that
 //! even SIGKILL of their creator leaves nothing behind.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
 use std::os::unix::process::CommandExt;
@@ -106,7 +106,7 @@ impl NamespaceId {
             command.args(["--user", "--preserve-credentials"]);
         }
         // A virtual host has its own agent, whichever cluster the user works with.
-        command.env_remove("STARLING_KUBE").arg("--").arg(program);
+        command.env_remove("STARLING_KUBE").env("PATH", system_path()).arg("--").arg(program);
         command
     }
 
@@ -139,6 +139,13 @@ impl NamespaceId {
             }
         }
     }
+}
+
+/// The `PATH` of this process, followed by the directories of `nft` and many servers, which an ordinary user's `PATH` lacks.
+pub fn system_path() -> OsString {
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
+    path.push(":/usr/local/sbin:/usr/sbin:/sbin");
+    path
 }
 
 /// The ids of all processes.

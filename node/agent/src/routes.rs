@@ -287,6 +287,7 @@ pub(crate) fn injected_faults(table: &RouteTable, view: &View) -> Vec<InjectedFa
         InjectedFault {
             name: Fault::label(&fault.name),
             effect: fault.to_string(),
+            until: fault.until,
             services: affected_services(table, fault),
             callers: fault.from.clone(),
             delays: fault.delays(),

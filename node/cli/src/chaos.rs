@@ -1,10 +1,13 @@
 //! `starling chaos`: its commands and options, and the mesh that they act on.
 
 mod faults;
+mod fresh_hosts;
 mod hosts;
 mod injector;
+mod reports;
 mod result;
 mod run;
+mod search;
 mod target;
 mod toxiproxy;
 
@@ -14,15 +17,16 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use starling_documents::RefusalKind;
-use starling_experiment::{InternalCommand, Scenario};
-use starling_manifest::{read_one, refuse_file};
+use starling_experiment::{InternalCommand, Scenario, VirtualHosts};
 use starling_proto::{Finding, ServiceName, duration};
 
 use crate::args::{Global, duration, path, service};
-use crate::chaos::hosts::{DownArguments, ExecArguments, UpArguments, directory_of, down, exec, replace_process, up};
+use crate::chaos::fresh_hosts::run_on_fresh_hosts;
+use crate::chaos::hosts::{DownArguments, ExecArguments, UpArguments, down, exec, replace_process, up};
 use crate::chaos::injector::{Injector, validate};
-use crate::chaos::run::{Reports, play_scenario, watch_fault};
+use crate::chaos::reports::Reports;
+use crate::chaos::run::{ScenarioFile, play_scenario, watch_fault};
+use crate::chaos::search::{SearchArguments, search};
 use crate::chaos::target::Target;
 use crate::chaos::toxiproxy::{listen_address, serve_toxiproxy};
 use crate::documents::sign::SignerArguments;
@@ -92,6 +96,8 @@ pub(super) enum Verb {
     Stop(StopArguments),
     /// Play a scenario of faults and probes, and check its expectations
     Run(ScenarioArguments),
+    /// Play random faults on virtual hosts until a check fails, and shorten that round to a scenario
+    Search(SearchArguments),
     /// Run your programs on virtual hosts of this machine, each with an agent; needs root or user namespaces
     Up(UpArguments),
     /// End the virtual hosts of this directory, and remove all that they have left
@@ -194,7 +200,7 @@ pub(super) struct StopArguments {
     /// Faults, as `starling chaos list` names them
     #[arg(value_name = "NAME", required_unless_present = "all")]
     names: Vec<String>,
-    /// All faults that the key may sign
+    /// All faults; fails if the key may not stop one of them
     #[arg(long, conflicts_with = "names")]
     all: bool,
     #[command(flatten)]
@@ -206,6 +212,12 @@ pub(super) struct ScenarioArguments {
     /// Scenario in YAML or JSON
     #[arg(value_parser = path())]
     file: PathBuf,
+    /// Start the virtual hosts of this file for the run, and end them afterwards
+    #[arg(long, value_name = "SERVICES", value_parser = path())]
+    up: Option<PathBuf>,
+    /// Keep the reports and the histories in this empty directory; with --up and a failure, also the files of the hosts
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    out: Option<PathBuf>,
     #[command(flatten)]
     experiment: ExperimentArguments,
 }
@@ -239,6 +251,7 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             faults::stop(&Target::find(global, Some(&signer))?, &names).await
         }
         Verb::Run(arguments) => run_scenario(global, &arguments).await,
+        Verb::Search(arguments) => search(global, &arguments).await,
         Verb::Up(arguments) => up(global, &arguments).await,
         Verb::Down(arguments) => down(&arguments).await,
         Verb::Exec(arguments) => exec(&arguments),
@@ -310,34 +323,30 @@ impl RunArguments {
 }
 
 async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<(), Failure> {
-    let file = &arguments.file;
-    let target = Target::find(global, Some(&arguments.experiment.signer))?;
+    let ScenarioArguments { file, up, out, experiment } = arguments;
+    if let Some(services) = up {
+        return run_on_fresh_hosts(global, services, file, &experiment.reports, out.as_deref()).await;
+    }
+    let target = Target::find(global, Some(&experiment.signer))?;
 
     // Probes need the network of the virtual hosts, which without root only their own processes can enter. So if this
     // process is not on a virtual host yet, run the same command again on the first host.
     if let Some(hosts) = target.hosts.as_ref().filter(|hosts| hosts.current().is_none()) {
-        // Probes need the network of the hosts, and without root only their own processes can enter it.
         let command_line = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
         return replace_process(hosts, &hosts.all()[0], command_line);
     }
 
-    arguments.experiment.reports.remove_old(file)?;
-    let document = read_one(file)?;
-    let name = file.file_stem().unwrap_or_default().to_string_lossy();
-    let refuse = |kind, problems| Failure::from(refuse_file(file, &document, kind, problems));
-    let scenario =
-        Scenario::read(&document.to_value(), &name).map_err(|problems| refuse(RefusalKind::Invalid, problems))?;
+    experiment.reports.remove_old(file)?;
+    let file = ScenarioFile::read(file)?;
+    let scenario = file.scenario()?;
 
     let services: Vec<_> =
         target.global().client().services().await?.iter().map(|service| service.name.to_string()).collect();
-    let unknown = scenario.unknown_names(&services, target.hosts.as_ref());
-    if !unknown.is_empty() {
-        return Err(refuse(RefusalKind::NotFound, unknown));
-    }
+    file.check_names(&scenario, Some(&services), target.hosts.as_ref().map(VirtualHosts::layout).as_ref())?;
     if global.tunnel.is_some() && !scenario.probes.is_empty() {
         output::report(&Finding::note("`http` and `run` probes run on this machine, not in the cluster"));
     }
 
-    let injector = Injector::new(&target, arguments.experiment.force);
-    play_scenario(&scenario, &injector, &directory_of(file)?, &arguments.experiment.reports).await
+    let injector = Injector::new(&target, experiment.force);
+    play_scenario(&scenario, &injector, &file.directory_of(&scenario)?, &experiment.reports, out.as_deref()).await
 }

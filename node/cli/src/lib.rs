@@ -232,7 +232,7 @@ impl Verb {
 
     /// Whether the command changes this host by other means than the admin API.
     const fn needs_host(&self) -> bool {
-        use chaos::Verb::{Down, Exec, Up};
+        use chaos::Verb::{Down, Exec, Search, Up};
 
         matches!(
             self,
@@ -241,7 +241,7 @@ impl Verb {
                 | Self::Join(_)
                 | Self::Containers(_)
                 | Self::Capture(_)
-                | Self::Chaos(Up(_) | Down(_) | Exec(_))
+                | Self::Chaos(Up(_) | Down(_) | Exec(_) | Search(_))
         )
     }
 }

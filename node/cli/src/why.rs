@@ -1,6 +1,7 @@
 //! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
 
 mod crossing;
+mod outage;
 mod request;
 
 use std::collections::BTreeSet;
@@ -18,6 +19,7 @@ use starling_proto::{HeaderList, Known, MeshName, ONLY_PODS_LABEL, POD_LABEL, PO
 use starling_routes::{LinkTerms, Request, RouteTable, ServiceRoutes, origin};
 
 use self::crossing::Crossing;
+use self::outage::outage_of;
 use self::request::{PodIpDecision, Pods, Quotas, RequestExplanation, Routing};
 use crate::args::{Global, service};
 use crate::documents::sign::agent_documents;
@@ -98,7 +100,12 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         }
         report => report.map(|report| (service.clone(), Some(report))),
     };
-    let (service, report) = look_up(&arguments.name.service, find).await?;
+    let (service, report) = match look_up(&arguments.name.service, find).await {
+        Err(unknown @ ClientError::NotFound(_)) => {
+            return Err(outage_of(&client, &arguments.name.service).await.unwrap_or_else(|| unknown.into()));
+        }
+        found => found?,
+    };
     let mut terms = LinkTerms::new(links.clone());
     let crossing = Crossing::load(global, arguments.from.as_ref(), &service, is_request, &mut terms).await;
 

@@ -75,8 +75,10 @@ impl<I: FaultInjector> Player<'_, I> {
         );
         subjects.truncate(MAX_LIVE_SUBJECTS);
 
+        let absent = self.injector.absent();
+        let silent = recorder.silent().filter(|node| !absent.contains(node)).cloned().collect();
         let step = outcome.steps.iter().rfind(|step| step.period.start < end)?;
-        Some(LiveFigures { elapsed: self.created.elapsed(), step: step.name.clone(), subjects })
+        Some(LiveFigures { elapsed: self.created.elapsed(), step: step.name.clone(), subjects, silent })
     }
 
     /// Gets the last seconds from all nodes. Waits for the nodes that a partition had cut off, and for the calls that an

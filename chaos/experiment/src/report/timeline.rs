@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use starling_history::EventKind;
 
+use super::anomaly::period_of;
 use super::text::{Text, latency};
 use crate::note::{Note, NoteKind, NoteSource};
 use crate::outcome::RunOutcome;
@@ -20,19 +21,24 @@ const MAX_NODES: usize = 40;
 const MAX_MARKS: usize = 300;
 /// Number of the classes `c0`, `c1`, … in the style sheet.
 const OUTPUT_COLOURS: usize = 4;
-/// Distances of the labels on the time axis, in seconds. The first that gives at most 12 labels is used.
-const TICK_STEPS: [u64; 11] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 1_800, 7_200];
+/// Distances of the labels on the time axis, in milliseconds. The first that gives at most 12 labels is used.
+const TICK_STEPS: [u64; 16] =
+    [10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 15_000, 30_000, 60_000, 120_000, 300_000, 1_800_000];
 /// Ratio of the top of a latency chart to its bottom. The scale is logarithmic.
 const LATENCY_RANGE: f64 = 3_000.0;
 
 pub(super) fn write(f: &mut Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
-    let timeline = Timeline(outcome);
+    let timeline = Timeline { outcome, window: &outcome.period, is_zoomed: false };
     writeln!(
         f,
-        "<section><h2>Timeline</h2><p class=\"legend\"><i class=\"ok\"></i>succeeded <i class=\"lost\"></i>failed \
-         <i class=\"retry\"></i>retries <i class=\"slow\"></i>p99, logarithmic <i class=\"shade\"></i>fault</p><div class=\"timeline\">"
+        "<section><h2>Timeline</h2><p class=\"legend\"><i class=\"ok\"></i>succeeded <i class=\"lost\"></i>failed or lost \
+         <i class=\"retry\"></i>retries <i class=\"unknown\"></i>unknown outcome \
+         <i class=\"slow\"></i>p99, logarithmic <i class=\"shade\"></i>fault</p><div class=\"timeline\">"
     )?;
+    timeline.write_axis(f)?;
     timeline.write_plan(f)?;
+    timeline.write_anomalies(f)?;
+    timeline.write_shown_probes(f)?;
     timeline.write_outputs(f)?;
     timeline.write_writes(f)?;
     for (subject, series) in outcome.shown() {
@@ -47,18 +53,31 @@ pub(super) fn write(f: &mut Formatter<'_>, outcome: &RunOutcome) -> fmt::Result 
     writeln!(f, "</div></section>")
 }
 
+/// Draws the rows of a part of a run.
 #[derive(Clone, Copy)]
-struct Timeline<'o>(&'o RunOutcome);
+pub(super) struct Timeline<'o> {
+    outcome: &'o RunOutcome,
+    window: &'o Range<u64>,
+    is_zoomed: bool,
+}
 
-impl Timeline<'_> {
+impl<'o> Timeline<'o> {
+    pub(super) fn zoomed(outcome: &'o RunOutcome, window: &'o Range<u64>) -> Self {
+        Self { outcome, window, is_zoomed: true }
+    }
+
     /// The position of a time, in percent of the width.
-    fn x(self, time: u64) -> f64 {
-        let Range { start, end } = self.0.period;
+    pub(super) fn x(self, time: u64) -> f64 {
+        let Range { start, end } = *self.window;
         (time.saturating_sub(start) as f64 * 100.0 / end.saturating_sub(start).max(1) as f64).min(100.0)
     }
 
     /// A box over a period, with a text and a tooltip.
     fn span(self, f: &mut Formatter<'_>, class: &str, period: &Range<u64>, text: &str, tooltip: &str) -> fmt::Result {
+        if self.is_zoomed && !self.shows(period) {
+            return Ok(());
+        }
+
         let left = self.x(period.start);
         let width = self.x(period.end) - left;
         let text = Text(text);
@@ -69,8 +88,12 @@ impl Timeline<'_> {
         )
     }
 
+    fn shows(self, period: &Range<u64>) -> bool {
+        period.start < self.window.end && self.window.start < period.end
+    }
+
     /// A label and a plot, with the faults behind it and the first problem in front.
-    fn row(
+    pub(super) fn row(
         self,
         f: &mut Formatter<'_>,
         class: &str,
@@ -82,21 +105,26 @@ impl Timeline<'_> {
             "<div class=\"row {class}\"><div class=\"label\" title=\"{0}\">{0}<small>{scale}</small></div><div class=\"plot\">",
             Text(label)
         )?;
-        self.0.faults.iter().take(MAX_MARKS).try_for_each(|fault| self.span(f, "shade", &fault.period, "", ""))?;
+        self.outcome
+            .faults
+            .iter()
+            .take(MAX_MARKS)
+            .try_for_each(|fault| self.span(f, "shade", &fault.period, "", ""))?;
         plot(f)?;
-        if let Some(problem) = self.0.first_problem() {
+        if let Some(problem) = self.outcome.first_problem().filter(|_| !self.is_zoomed) {
             self.span(f, "broken", &(problem.at..problem.at), "", &problem.name)?;
         }
         writeln!(f, "</div></div>")
     }
 
     /// Writes the rows of the steps and the faults. Faults that overlap get separate rows.
-    fn write_plan(self, f: &mut Formatter<'_>) -> fmt::Result {
+    pub(super) fn write_plan(self, f: &mut Formatter<'_>) -> fmt::Result {
         self.row(f, "band", ("steps", ""), |f| {
-            self.0.steps.iter().try_for_each(|step| self.span(f, "step", &step.period, &step.name, &step.name))
+            self.outcome.steps.iter().try_for_each(|step| self.span(f, "step", &step.period, &step.name, &step.name))
         })?;
 
-        let mut remaining: Vec<_> = self.0.faults.iter().collect();
+        let mut remaining: Vec<_> =
+            self.outcome.faults.iter().filter(|fault| !self.is_zoomed || self.shows(&fault.period)).collect();
         while !remaining.is_empty() {
             let mut end = 0;
             let row = remaining.extract_if(.., |fault| {
@@ -117,17 +145,26 @@ impl Timeline<'_> {
         Ok(())
     }
 
-    /// A row for each shown probe with its output over time, and marks for the output of steps and the ends of programs.
-    fn write_outputs(self, f: &mut Formatter<'_>) -> fmt::Result {
+    /// A row for each anomaly, with the window that its diagram shows.
+    fn write_anomalies(self, f: &mut Formatter<'_>) -> fmt::Result {
+        self.outcome.anomalies.iter().try_for_each(|anomaly| {
+            self.row(f, "thin", (format_args!("{}: anomaly", anomaly.probe), ""), |f| {
+                self.span(f, "down most", &period_of(self.outcome, anomaly), &anomaly.title(), &anomaly.summary)
+            })
+        })
+    }
+
+    /// A row for each shown probe, with its output over time.
+    pub(super) fn write_shown_probes(self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut shown: BTreeMap<&NoteSource, Vec<&Note>> = BTreeMap::new();
-        for note in self.0.notes.iter().filter(|note| note.source.kind == NoteKind::Shown) {
+        for note in self.outcome.notes.iter().filter(|note| note.source.kind == NoteKind::Shown) {
             shown.entry(&note.source).or_default().push(note);
         }
 
         // The same text has the same colour in all rows.
         let mut texts = Vec::new();
         for (source, changes) in shown {
-            let ends = changes.iter().skip(1).map(|note| note.at).chain([self.0.period.end]);
+            let ends = changes.iter().skip(1).map(|note| note.at).chain([self.outcome.period.end]);
             self.row(f, "band", (source, ""), |f| {
                 for (note, end) in changes.iter().zip(ends) {
                     if !note.failed && !texts.contains(&&note.text) {
@@ -140,9 +177,13 @@ impl Timeline<'_> {
                 Ok(())
             })?;
         }
+        Ok(())
+    }
 
+    /// Marks for the output of steps and the ends of programs.
+    fn write_outputs(self, f: &mut Formatter<'_>) -> fmt::Result {
         for (label, kind) in [("output of steps", NoteKind::Step), ("ended programs", NoteKind::Program)] {
-            let notes: Vec<_> = self.0.notes.iter().filter(|note| note.source.kind == kind).collect();
+            let notes: Vec<_> = self.outcome.notes.iter().filter(|note| note.source.kind == kind).collect();
             if !notes.is_empty() {
                 self.row(f, "thin", (format_args!("{label} ({})", notes.len()), ""), |f| {
                     notes.iter().take(MAX_MARKS).try_for_each(|note| {
@@ -156,12 +197,12 @@ impl Timeline<'_> {
     }
 
     fn tooltip(self, note: &Note) -> String {
-        format!("{:.1} s, {}: {:.500}", self.0.seconds(note.at), note.source, note.text)
+        format!("{:.1} s, {}: {:.500}", self.outcome.seconds(note.at), note.source, note.text)
     }
 
     fn write_writes(self, f: &mut Formatter<'_>) -> fmt::Result {
-        for WritesReport { probe, lost, unknown, .. } in &self.0.writes {
-            for (label, class, records) in [("lost", "mark lost", lost), ("unknown", "mark retry", unknown)] {
+        for WritesReport { probe, lost, unknown, .. } in &self.outcome.writes {
+            for (label, class, records) in [("lost", "mark lost", lost), ("unknown", "mark unknown", unknown)] {
                 self.row(f, "thin", (format_args!("{probe}: {label} ({})", records.len()), ""), |f| {
                     records.iter().step_by(records.len().div_ceil(MAX_MARKS).max(1)).try_for_each(|write| {
                         let tooltip = format!("{:.1} s: {}, {}", write.seconds, write.value, write.whereabouts());
@@ -174,7 +215,7 @@ impl Timeline<'_> {
     }
 
     fn write_series(self, f: &mut Formatter<'_>, subject: &Subject, series: &CallSeries) -> fmt::Result {
-        let Range { start, end } = self.0.period;
+        let Range { start, end } = self.outcome.period;
         let width = end.saturating_sub(start).div_ceil(MAX_BARS * 1_000).max(1) * 1_000;
         // The seconds of nodes begin at half seconds, and every slot of a probe fits into them.
         let periods = (0..).map(|index| start / 1_000 * 1_000 + 500 + index * width).map(|from| from..from + width);
@@ -185,12 +226,19 @@ impl Timeline<'_> {
         let top = bars.iter().map(|(bar, _)| per_second(bar.calls.max(bar.retries))).fold(0.0, f64::max);
         let height = |count: u64| per_second(count) * 100.0 / top.max(f64::MIN_POSITIVE);
 
+        let lost_writes = self.outcome.lost_writes_of(subject);
+
         self.row(f, "calls", (subject, &format!("up to {top:.0} calls/s")), |f| {
             write!(f, "<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"calls over time\">")?;
             for (Figures { calls, failed, retries, .. }, bar) in bars.iter().filter(|(bar, _)| bar.calls > 0) {
                 let x = self.x(bar.start);
                 let full = self.x(bar.end) - self.x(bar.start);
-                write!(f, "<g><title>{:.0} s: {calls} calls, {failed} failed, {retries} retries</title>", self.0.seconds(bar.start))?;
+                let lost = lost_writes.iter().filter(|at| bar.contains(at)).count() as u64;
+                let of_writes = if lost > 0 { format!(", {lost} lost") } else { String::new() };
+                let at = self.outcome.seconds(bar.start);
+                write!(f, "<g><title>{at:.0} s: {calls} calls, {failed} failed{of_writes}, {retries} retries</title>")?;
+
+                let failed = &(failed + lost).min(*calls);
                 // A single failure among thousands stays visible.
                 let parts = [("ok", height(*calls), 0.88), ("lost", height(*failed).max(6.0), 0.88), ("retry", height(*retries).max(6.0), 0.4)];
                 for ((class, height, share), _) in parts.into_iter().zip([calls, failed, retries]).filter(|(_, count)| **count > 0) {
@@ -230,13 +278,13 @@ impl Timeline<'_> {
 
         for (label, kinds) in rows {
             let all = self
-                .0
+                .outcome
                 .nodes
                 .iter()
                 .flat_map(|(node, record)| record.events.iter().map(move |(at, event)| (node, at, event)));
             let of_kind = |kind: &str| kinds.iter().any(|known| known.as_str() == kind);
             let events: Vec<_> =
-                all.filter(|(_, at, event)| self.0.period.contains(at) && of_kind(&event.kind)).collect();
+                all.filter(|(_, at, event)| self.outcome.period.contains(at) && of_kind(&event.kind)).collect();
             if events.is_empty() && kinds != [Breaker] {
                 continue;
             }
@@ -270,13 +318,13 @@ impl Timeline<'_> {
         }
 
         if changes.iter().all(|(_, down)| down.is_empty()) && record.gaps.is_empty() {
-            return self.span(f, "none", &self.0.period, "none", "");
+            return self.span(f, "none", &self.outcome.period, "none", "");
         }
 
-        let ends = changes.iter().skip(1).map(|(at, _)| *at).chain([self.0.period.end]);
+        let ends = changes.iter().skip(1).map(|(at, _)| *at).chain([self.outcome.period.end]);
         for ((start, down), end) in changes.iter().zip(ends).filter(|((_, down), _)| !down.is_empty()).take(MAX_MARKS) {
             let names = down.iter().copied().collect::<Vec<_>>().join(" ");
-            let class = if down.len() * 2 >= self.0.nodes.len() { "down most" } else { "down" };
+            let class = if down.len() * 2 >= self.outcome.nodes.len() { "down most" } else { "down" };
             self.span(f, class, &(*start..end), &names, &format!("{} down: {names}", down.len()))?;
         }
 
@@ -287,14 +335,14 @@ impl Timeline<'_> {
             .try_for_each(|gap| self.span(f, "gap", gap, "no data", "the agent did not run or respond"))
     }
 
-    fn write_axis(self, f: &mut Formatter<'_>) -> fmt::Result {
-        let Range { start, end } = self.0.period;
-        let length = end.saturating_sub(start) / 1_000;
-        let step = TICK_STEPS.into_iter().find(|step| length / step < 12).unwrap_or(length);
+    pub(super) fn write_axis(self, f: &mut Formatter<'_>) -> fmt::Result {
+        let zero = self.outcome.period.start;
+        let [start, end] = [self.window.start, self.window.end].map(|time| time.saturating_sub(zero));
+        let step = TICK_STEPS.into_iter().find(|step| (end - start) / step < 12).unwrap_or(end - start);
 
         write!(f, "<div class=\"row axis\"><div></div><div class=\"plot\">")?;
-        for second in (0..=length / step).map(|index| index * step) {
-            write!(f, "<span style=\"left:{:.2}%\">{second} s</span>", self.x(start + second * 1_000))?;
+        for time in (start.div_ceil(step)..=end / step).map(|index| index * step) {
+            write!(f, "<span style=\"left:{:.2}%\">{} s</span>", self.x(zero + time), time as f64 / 1e3)?;
         }
         writeln!(f, "</div></div>")
     }

@@ -6,13 +6,12 @@ use std::time::Duration;
 use starling_documents::shown;
 use starling_proto::{Finding, duration};
 
-use super::{Scenario, Step, StepAction, When};
-use crate::selection::{HostFilter, Selections, step_of};
-use crate::unknown;
-use crate::virtual_hosts::VirtualHosts;
+use super::{CLIENTS_PER_HOST, MAX_OPERATIONS, Scenario, Step, StepAction, When};
+use crate::selection::{HostFilter, step_of};
+use crate::{Layout, unknown};
 
 /// Maximum timeout of a run. Nodes keep the figures of one hour.
-const MAX_RUN_TIME: Duration = Duration::from_hours(1);
+pub(crate) const MAX_RUN_TIME: Duration = Duration::from_hours(1);
 /// Maximum number of expectations of a step, and of the whole run.
 const MAX_EXPECTATIONS: usize = 32;
 /// Maximum number of probes, if one with `hosts` counts for each of them. Each needs a thread.
@@ -123,11 +122,15 @@ impl Scenario {
         Some(Finding::error_at("timeout", cause, ""))
     }
 
-    /// Unknown services, hosts and programs. Without virtual hosts, each key that needs them is a problem.
-    pub fn unknown_names(&self, services: &[String], hosts: Option<&VirtualHosts>) -> Vec<Finding> {
+    /// The services that the scenario names, and that are not among `services`.
+    pub fn unknown_services(&self, services: &[String]) -> Vec<Finding> {
         let known = || services.iter().map(String::as_str);
-        let mut problems: Vec<_> =
-            self.services().filter_map(|(key, name)| unknown(key, "service", &name.to_string(), known())).collect();
+        self.services().filter_map(|(key, name)| unknown(key, "service", &name.to_string(), known())).collect()
+    }
+
+    /// Unknown hosts and programs. Without virtual hosts, each key that needs them is a problem.
+    pub fn unknown_hosts(&self, hosts: Option<&Layout>) -> Vec<Finding> {
+        let mut problems = Vec::new();
 
         for HostUse { key, filter, programs } in self.uses_of_hosts() {
             let Some(hosts) = hosts else {
@@ -142,28 +145,62 @@ impl Scenario {
 
             // A step may select any host.
             let is_open = filter.entries().any(|entry| step_of(entry).is_some());
-            let candidates = hosts.select(if is_open { HostFilter::default() } else { filter }, &Selections::default());
-            let present = candidates.into_iter().flat_map(|host| hosts.programs_of(host));
-            let present: BTreeSet<_> = present.map(|program| program.name().to_owned()).collect();
-            let program = |name: &String| unknown(key.clone(), "program", name, present.iter().map(String::as_str));
+            let candidates = hosts.select(if is_open { HostFilter::default() } else { filter });
+            let present: BTreeSet<_> = candidates.into_iter().flat_map(|host| &host.programs).collect();
+            let program =
+                |name: &String| unknown(key.clone(), "program", name, present.iter().map(|name| name.as_str()));
             problems.extend(programs.iter().filter_map(program));
         }
 
-        problems.extend(hosts.into_iter().flat_map(|hosts| self.problems_of_probe_hosts(hosts)));
+        if let Some(hosts) = hosts {
+            problems.extend(self.problems_of_probe_hosts(hosts));
+            for (index, step) in self.steps.iter().enumerate() {
+                let key = || format!("steps[{index}].fault.between");
+                let named = step.fault_nodes().into_iter().filter(|entry| step_of(entry).is_none());
+                problems.extend(
+                    named.filter_map(|name| unknown(key(), "host", &name, hosts.0.iter().map(|host| &*host.name))),
+                );
+            }
+        }
         problems
     }
 
-    fn problems_of_probe_hosts(&self, hosts: &VirtualHosts) -> Vec<Finding> {
+    /// The `client` probes that would send too many requests.
+    pub fn excess_operations(&self, hosts: Option<&Layout>) -> Vec<Finding> {
+        let mut problems = Vec::new();
+        for (index, probe) in self.probes.iter().enumerate().filter(|(_, probe)| probe.client.is_some()) {
+            let senders =
+                hosts.filter(|_| probe.filter().is_given()).map_or(1, |hosts| hosts.select(probe.filter()).len());
+            let planned = self.planned_time().div_duration_f64(probe.interval()) * (senders * CLIENTS_PER_HOST) as f64;
+
+            if planned > MAX_OPERATIONS as f64 {
+                let cause = format!("its clients would send {planned:.0} requests, and the limit is {MAX_OPERATIONS}");
+                problems.push(Finding::error_at(
+                    format!("probes[{index}].rate"),
+                    cause,
+                    "lower the rate, or shorten the steps",
+                ));
+            }
+        }
+        problems
+    }
+
+    fn problems_of_probe_hosts(&self, hosts: &Layout) -> Vec<Finding> {
         let mut problems = Vec::new();
         let mut names = BTreeSet::new();
 
         for (index, probe) in self.probes.iter().enumerate() {
             if let Some(name) = probe.host.as_ref().filter(|name| hosts.places().contains(name.as_str())) {
-                let all = hosts.all().iter().map(|host| &*host.name);
+                let all = hosts.0.iter().map(|host| &*host.name);
                 problems.extend(unknown(format!("probes[{index}].host"), "host", name, all));
             }
 
-            for name in probe.senders(Some(hosts)).into_iter().map(|host| probe.name_on(host)) {
+            let senders = if probe.filter().is_given() {
+                hosts.select(probe.filter()).into_iter().map(|host| Some(&*host.name)).collect()
+            } else {
+                vec![None]
+            };
+            for name in senders.into_iter().map(|host| probe.name_on(host)) {
                 if let Some(name) = names.replace(name) {
                     problems.push(Finding::error_at(
                         format!("probes[{index}]"),

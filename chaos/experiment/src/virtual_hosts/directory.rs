@@ -12,6 +12,7 @@ use anyhow::{Context, anyhow, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use starling_launcher::{namespace_of, process_ids};
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::internal::POLL_INTERVAL;
@@ -25,47 +26,114 @@ pub(super) const STATE_FILE: &str = "hosts.json";
 /// File with the id of the process that keeps the hosts.
 pub(super) const KEEPER_FILE: &str = "keeper.pid";
 const DOWN_TIMEOUT: Duration = Duration::from_mins(1);
+/// The path of a socket has at most 107 bytes, of which the names below the temporary directory need the rest.
+const MAX_TEMPORARY_PATH_BYTES: usize = 56;
+/// Number of random characters in the name of a directory that ends with its command.
+const SUFFIX_LENGTH: usize = 4;
 
-/// The directory of the hosts: one for each user and working directory, unless `CHAOS_DIR` names another.
+/// The directory of hosts that stand by themselves: one for each user and working directory. The directories of hosts that
+/// end with their command have a suffix, so that several can run at once.
+fn standing() -> io::Result<PathBuf> {
+    let mut parent = env::temp_dir().canonicalize()?;
+    if parent.as_os_str().len() > MAX_TEMPORARY_PATH_BYTES {
+        parent = Path::new("/tmp").canonicalize()?;
+    }
+
+    let mut hasher = DefaultHasher::new();
+    (geteuid().as_raw(), env::current_dir()?).hash(&mut hasher);
+    Ok(parent.join(format!("{DIRECTORY_PREFIX}{:08x}", hasher.finish() >> 32)))
+}
+
+/// The directory that `CHAOS_DIR` names, or else all directories of the user and the working directory, the standing one first.
 ///
-/// `down` removes the directory, so the variable counts only if it names a real directory of virtual hosts.
-pub(super) fn current() -> io::Result<PathBuf> {
+/// `down` removes these directories, so the variable counts only if it names a real directory of virtual hosts.
+fn all() -> io::Result<Vec<PathBuf>> {
     let is_of_hosts = |path: &PathBuf| {
         let has_prefix = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
         has_prefix && path.join(NETWORKS_FILE).exists()
     };
     if let Some(directory) = env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from).filter(is_of_hosts) {
-        return Ok(directory);
+        return Ok(vec![directory]);
     }
 
-    let mut hasher = DefaultHasher::new();
-    (geteuid().as_raw(), env::current_dir()?).hash(&mut hasher);
-    Ok(env::temp_dir().canonicalize()?.join(format!("{DIRECTORY_PREFIX}{:08x}", hasher.finish() >> 32)))
+    let standing = standing()?;
+    let prefix = format!("{}-", standing.display());
+    let entries = fs::read_dir(standing.parent().unwrap_or(&standing)).into_iter().flatten().flatten();
+    let own = entries.filter(|entry| entry.metadata().is_ok_and(|metadata| metadata.uid() == geteuid().as_raw()));
+    let others: Vec<_> =
+        own.map(|entry| entry.path()).filter(|path| path.to_string_lossy().starts_with(&prefix)).collect();
+    Ok([vec![standing], others].concat())
 }
 
-/// Ends the hosts of the working directory, and removes what an earlier run has left. False if there was nothing.
+/// The directory of the hosts that commands act on.
+pub(super) fn running() -> anyhow::Result<Option<PathBuf>> {
+    for directory in all()? {
+        if keeper_of(&directory)?.is_some() {
+            return Ok(Some(directory));
+        }
+    }
+    Ok(None)
+}
+
+/// Creates a directory, and makes this process its keeper for as long as the returned file is open. Also removes what earlier
+/// runs have left.
+pub(super) async fn create(is_standing: bool) -> anyhow::Result<(TempDir, File)> {
+    let standing = standing()?;
+    ensure!(
+        !is_standing || keeper_of(&standing)?.is_none(),
+        "virtual hosts of this directory are running: `starling chaos down` ends them"
+    );
+
+    // A directory without the file of its networks may be one that another process has just created.
+    for directory in all()? {
+        let is_left = directory.join(NETWORKS_FILE).exists() || (is_standing && directory == standing);
+        if is_left && keeper_of(&directory)?.is_none() {
+            remove(&directory).await?;
+        }
+    }
+
+    let (name, parent) = standing.file_name().zip(standing.parent()).context("no temporary directory")?;
+    let (prefix, suffix_length) =
+        if is_standing { (name.to_owned(), 0) } else { (format!("{}-", name.display()).into(), SUFFIX_LENGTH) };
+    let directory = tempfile::Builder::new().prefix(&prefix).rand_bytes(suffix_length).tempdir_in(parent)?;
+
+    let lock = File::open(&directory)?;
+    lock.lock()?;
+    fs::write(directory.path().join(KEEPER_FILE), std::process::id().to_string())?;
+    Ok((directory, lock))
+}
+
+/// Ends all hosts of the working directory, and removes what earlier runs have left. False if there was nothing.
 pub(super) async fn down() -> anyhow::Result<bool> {
-    let directory = current()?;
+    let mut found = false;
+    for directory in all()? {
+        found |= remove(&directory).await?;
+    }
+    Ok(found)
+}
+
+/// Ends the hosts of a directory, and removes it. False if there was nothing.
+async fn remove(directory: &Path) -> anyhow::Result<bool> {
     let deadline = Instant::now() + DOWN_TIMEOUT;
 
     // The holders remove this file with the directory.
     let networks = fs::read_to_string(directory.join(NETWORKS_FILE)).unwrap_or_default();
     let mut found = directory.exists();
 
-    if let Some(keeper) = keeper_of(&directory)? {
+    if let Some(keeper) = keeper_of(directory)? {
         kill(keeper, Signal::SIGTERM).context("the process that keeps the virtual hosts cannot be ended")?;
     }
 
     // The command of `up --exec` still writes its reports.
-    while keeper_of(&directory)?.is_some() {
+    while keeper_of(directory)?.is_some() {
         ensure!(Instant::now() < deadline, "the process that keeps the virtual hosts does not end");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
     loop {
-        let left = leftovers(&directory, &networks);
+        let left = leftovers(directory, &networks);
         if left.is_empty() {
-            return match fs::remove_dir_all(&directory) {
+            return match fs::remove_dir_all(directory) {
                 Err(error) if error.kind() != ErrorKind::NotFound => Err(anyhow!("{}: {error}", directory.display())),
                 _ => Ok(found),
             };
@@ -82,7 +150,7 @@ pub(super) async fn down() -> anyhow::Result<bool> {
 }
 
 /// The process that keeps the hosts of a directory, if there is one.
-pub(super) fn keeper_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
+fn keeper_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
     let opened = fs::symlink_metadata(directory).and_then(|metadata| Ok((metadata, File::open(directory)?)));
     let (metadata, lock) = match opened {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

@@ -23,7 +23,7 @@ pub struct VirtualHost {
     pub zone: String,
     /// Address on the bridge.
     pub address: Ipv4Addr,
-    pub(super) directory: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) namespaces: NamespaceId,
 }
 

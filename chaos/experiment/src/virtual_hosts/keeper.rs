@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, io};
@@ -15,9 +15,10 @@ use starling_launcher::{Host, Mesh, Net, NodeConfig, QUIC_PORT};
 use starling_proto::clock;
 use starling_proto::duration::whole_millis;
 
-use super::directory::{self, KEEPER_FILE, NETWORKS_FILE, STATE_FILE, keeper_of};
+use super::directory::{self, KEEPER_FILE, NETWORKS_FILE, STATE_FILE};
 use super::host::PRIVATE_DIRECTORY;
 use super::internal::InternalCommand;
+use super::private::private_directories_script;
 use super::program::Program;
 use super::switch::{self, SwitchPort};
 use super::{VirtualHost, VirtualHosts};
@@ -37,10 +38,20 @@ echo "$CHAOS_HOST" | replace hostname
 [ ! -d /run/nscd ] || mount -t tmpfs none /run/nscd
 ip route add 224.0.0.0/3 dev eth0
 "#;
-/// Each host has its own shared memory, so that files that a killed program leaves there end with the host.
-const SHARED_MEMORY: &str = "/dev/shm";
 /// File with the address and the name of each host, in the format of `/etc/hosts`.
 const NAMES_FILE: &str = "names";
+
+/// The circumstances of new virtual hosts.
+pub struct HostsOptions<'p> {
+    /// The directory of their file.
+    pub base: &'p Path,
+    /// Time after which they end by themselves.
+    pub lifetime: Duration,
+    /// The hosts outlive this command. A working directory has only one such set of hosts.
+    pub is_standing: bool,
+    /// Further paths that the commands on the hosts need, even within a private directory.
+    pub needed_paths: &'p [PathBuf],
+}
 
 /// Keeps virtual hosts running. A drop ends all their processes, and removes their files.
 pub struct HostsKeeper {
@@ -51,26 +62,17 @@ pub struct HostsKeeper {
 }
 
 impl HostsKeeper {
-    /// Creates the hosts of the working directory, without any process. `base`: the directory of the file.
-    pub async fn create(file: &HostsFile, base: &Path, lifetime: Duration) -> anyhow::Result<Self> {
-        let directory = directory::current()?;
-        ensure!(
-            keeper_of(&directory)?.is_none(),
-            "virtual hosts of this directory are running: `starling chaos down` ends them"
-        );
-        VirtualHosts::down().await?;
+    /// Creates hosts for the working directory, without any process.
+    pub async fn create(file: &HostsFile, options: HostsOptions<'_>) -> anyhow::Result<Self> {
+        let HostsOptions { base, lifetime, is_standing, needed_paths } = options;
+        let (temporary, lock) = directory::create(is_standing).await?;
+        let directory = temporary.path().to_owned();
 
         if let Some(setup) = &file.setup {
             let mut command = tokio::process::Command::from(VirtualHosts::shell(None, base, setup));
             let status = command.stdout(io::stderr()).kill_on_drop(true).status().await?;
             ensure!(status.success(), "setup failed with {status}");
         }
-
-        let (name, parent) = directory.file_name().zip(directory.parent()).context("no temporary directory")?;
-        let temporary = tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in(parent)?;
-        let lock = File::open(&directory)?;
-        lock.lock()?;
-        fs::write(directory.join(KEEPER_FILE), std::process::id().to_string())?;
 
         let net = Net::in_directory(temporary, file.hosts().len())?;
         let namespaces = net.hosts().iter().map(Host::namespace_id).chain([net.switch()]);
@@ -101,9 +103,15 @@ impl HostsKeeper {
         hosts.hosts.iter().try_for_each(|host| writeln!(names, "{}\t{}", host.address, host.name))?;
         fs::write(hosts.directory.join(NAMES_FILE), names)?;
 
+        let own_paths = [hosts.directory.clone(), base.to_owned(), env::current_dir()?, env::current_exe()?];
+        let private_script = private_directories_script(&file.private, &[&own_paths, needed_paths].concat())?;
+
         let mesh = Mesh::open(&program, &hosts.directory)?;
         for (host, made) in hosts.hosts.iter().zip(net.hosts()) {
             hosts.prepare(host, made, file, &mesh).await.with_context(|| format!("host {}", host.name))?;
+
+            let command = VirtualHosts::shell(Some((&hosts, host)), base, &private_script);
+            run_to_end(command).await.map_err(|cause| anyhow!("private directories of host {}: {cause}", host.name))?;
         }
         Ok(Self { net, lock, hosts })
     }
@@ -179,7 +187,7 @@ impl VirtualHosts {
         fs::write(made.resolv_conf(), "nameserver 127.0.0.1\n")?;
         let [mut hostname, mut setup, mut capture] = std::array::from_fn(|_| self.command(host, &self.base));
         InternalCommand::Hostname.append_to(&mut hostname)?;
-        setup.args(["sh", "-ec", &self.host_script()?]).arg(self.directory.join(NAMES_FILE)).arg(private);
+        setup.args(["sh", "-ec", HOST_SCRIPT]).arg(self.directory.join(NAMES_FILE)).arg(private);
         capture.args(["starling", "capture", "install", "--no-resolver", "-c"]).arg(host.config());
 
         let ran = try_join_all([hostname, setup, capture].map(run_to_end)).await;
@@ -187,18 +195,6 @@ impl VirtualHosts {
         ran.map(drop).map_err(|error| match error.split_once("starling.toml:") {
             Some((_, problem)) => anyhow!("config: {}", problem.trim_start_matches(|c: char| !c.is_alphabetic())),
             None => anyhow!(error),
-        })
-    }
-
-    /// `HOST_SCRIPT`, plus a private `/dev/shm` unless that mount would hide files that the hosts need.
-    fn host_script(&self) -> io::Result<String> {
-        let needed = [self.directory.clone(), self.base.clone(), env::current_dir()?, env::current_exe()?];
-        let shared_memory = Path::new(SHARED_MEMORY);
-
-        Ok(if shared_memory.is_dir() && !needed.iter().any(|path| path.starts_with(shared_memory)) {
-            format!("{HOST_SCRIPT}mount -t tmpfs -o mode=1777 none {SHARED_MEMORY}")
-        } else {
-            HOST_SCRIPT.to_owned()
         })
     }
 }

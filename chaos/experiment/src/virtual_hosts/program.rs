@@ -34,11 +34,7 @@ pub(crate) struct Program<'h> {
 
 impl<'h> Program<'h> {
     pub(super) fn new(host: &'h VirtualHost, service: Option<&'h ServiceSpec>) -> Self {
-        let name = match service {
-            Some(ServiceSpec { name, instance: Some(instance), .. }) => format!("{name}@{instance}"),
-            Some(service) => service.name.to_string(),
-            None => AGENT.to_owned(),
-        };
+        let name = service.map_or_else(|| AGENT.to_owned(), ServiceSpec::program_name);
         Self { host, service, files: ProgramFiles { directory: host.directory.clone(), name } }
     }
 

@@ -1,7 +1,8 @@
-//! Cleans up after a run that was killed: ends its commands, and resumes and starts the programs that it has halted.
+//! Cleans up after a run that was killed: ends its commands and its faults, and resumes and starts the programs that it has halted.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
@@ -17,8 +18,8 @@ pub(crate) const RUN_VARIABLE: &str = "CHAOS_RUN";
 /// Variable with the process id of the run, for the guard. The guard's parent may be another process already, if the run is killed early.
 const GUARDED_VARIABLE: &str = "CHAOS_GUARDED_RUN";
 
-/// A child process that restores the hosts if the run is killed. A normal drop writes one byte to its standard input, so
-/// end of input without that byte means a killed run.
+/// A child process that restores the hosts if the run is killed. Its standard input gets a line with the name of each
+/// fault. A normal drop adds a dot, so end of input without it means a killed run.
 pub struct RestoreGuard(Child);
 
 impl RestoreGuard {
@@ -31,10 +32,17 @@ impl RestoreGuard {
         command.spawn().map(Self)
     }
 
+    /// Adds a fault that the guard ends if the run is killed.
+    pub fn watch_fault(&self, name: &str) {
+        // The end of the hosts may have killed the guard.
+        let _ = self.0.stdin.as_ref().map(|mut stdin| writeln!(stdin, "{name}"));
+    }
+
     /// The main function of the guard process.
     pub(super) async fn serve() -> anyhow::Result<()> {
         let marker = format!("{RUN_VARIABLE}={}", std::env::var(GUARDED_VARIABLE)?);
-        if io::stdin().read(&mut [0])? > 0 {
+        let faults = io::read_to_string(io::stdin())?;
+        if faults.ends_with('.') {
             return Ok(());
         }
 
@@ -46,10 +54,14 @@ impl RestoreGuard {
             }
         }
 
-        match VirtualHosts::find()? {
-            Some(hosts) => hosts.restore(false).await,
-            None => Ok(()),
+        let Some(hosts) = VirtualHosts::find()? else { return Ok(()) };
+        let restored = hosts.restore(false).await;
+
+        // The command fails for a fault that is no longer there.
+        for name in faults.lines().collect::<BTreeSet<_>>() {
+            Command::new(std::env::current_exe()?).args(["chaos", "stop", name]).status()?;
         }
+        restored
     }
 }
 

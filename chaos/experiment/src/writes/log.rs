@@ -1,4 +1,4 @@
-//! Writes the values of a probe, and remembers the outcome of each write.
+//! Issues the values of a probe, and remembers the outcome of each write.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,21 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use starling_proto::clock;
 
-use crate::scenario::Probe;
-use crate::shell::{run_to_end, within};
-use crate::virtual_hosts::VirtualHost;
-use crate::workplace::Workplace;
-
-/// Variable with the value that `write` stores.
-const VALUE_VARIABLE: &str = "CHAOS_VALUE";
 /// The first value of a probe is drawn from this range, so that the values of earlier runs hide no loss. Nine digits
 /// differ from counts and timestamps in the output of `read`, and fit a 32-bit column.
-const FIRST_VALUES: std::ops::Range<u64> = 100_000_000..990_000_000;
+pub(crate) const FIRST_VALUES: std::ops::Range<u64> = 100_000_000..990_000_000;
 
-/// One run of the command `write`.
+/// One run of the command `write`, or one `add` of a client.
 #[derive(Debug, Clone)]
-pub(super) struct Write {
-    pub(super) value: u64,
+pub(crate) struct Write {
+    pub(crate) value: u64,
     pub(super) host: Option<String>,
     /// The time of its acknowledgement, or else of its start, in Unix milliseconds.
     pub(super) at: u64,
@@ -41,26 +34,18 @@ impl WriteLog {
         Self { next_value: rand::random_range(FIRST_VALUES).into(), writes: Mutex::default() }
     }
 
-    /// Writes the next value, and returns it if the store acknowledges it.
-    pub(crate) async fn write(
-        &self,
-        probe: &Probe,
-        host: Option<&VirtualHost>,
-        workplace: &Workplace,
-    ) -> Result<u64, String> {
+    /// Issues the next value. Its outcome is unknown until [`Self::end`].
+    pub(crate) fn begin(&self, host: Option<String>) -> Write {
         let value = self.next_value.fetch_add(1, Ordering::Relaxed);
-        let mut command = workplace.shell(host, probe.write.as_deref().unwrap_or_default());
-        command.env(VALUE_VARIABLE, value.to_string());
+        let write = Write { value, host, at: clock::now_millis(), failure: Some("it was cancelled".to_owned()) };
+        self.writes.lock().insert(value, write.clone());
+        write
+    }
 
-        // Until its command has ended, the outcome of a write is unknown.
-        let host = host.map(|host| host.name.clone());
-        let begun = Write { value, host, at: clock::now_millis(), failure: Some("it was cancelled".to_owned()) };
-        self.writes.lock().insert(value, begun.clone());
-
-        let result = within(probe.timeout(), run_to_end(command)).await;
-        let at = if result.is_ok() { clock::now_millis() } else { begun.at };
-        self.writes.lock().insert(value, Write { at, failure: result.clone().err(), ..begun });
-        result.map(|()| value)
+    /// `failure` is `None` if the store has acknowledged the write.
+    pub(crate) fn end(&self, write: Write, failure: Option<String>) {
+        let at = if failure.is_none() { clock::now_millis() } else { write.at };
+        self.writes.lock().insert(write.value, Write { at, failure, ..write });
     }
 
     pub(super) fn writes(&self) -> Vec<Write> {

@@ -18,16 +18,18 @@ pub(super) struct Read {
 }
 
 impl Read {
-    /// Takes each run of digits in the output of a command for a value.
-    pub(super) fn parse(host: Option<String>, output: &str) -> Self {
-        let numbers = output.split(|character: char| !character.is_ascii_digit());
-
+    pub(super) fn new(host: Option<String>, listed: &[u64]) -> Self {
         let mut values = BTreeMap::new();
-        for value in numbers.filter_map(|number| number.parse().ok()) {
-            *values.entry(value).or_default() += 1;
+        for value in listed {
+            *values.entry(*value).or_default() += 1;
         }
         Self { host, values }
     }
+}
+
+/// Takes each run of digits in the output of a command for a value.
+pub(crate) fn values_in(output: &str) -> Vec<u64> {
+    output.split(|character: char| !character.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
 }
 
 /// The outcome of the writes of one probe.
@@ -184,7 +186,7 @@ mod tests {
     #[test]
     fn value_that_one_host_returns_twice_is_reported_and_fails_nothing() {
         let writes = [7, 8].map(|value| Write { value, host: None, at: 0, failure: None });
-        let reads = ["7 8", "7 8 7"].map(|output| Read::parse(None, output));
+        let reads = ["7 8", "7 8 7"].map(|output| Read::new(None, &values_in(output)));
 
         let check = WritesReport::new("writes", writes.into(), &reads, 0).check();
         assert_eq!(check.result, CheckResult::Passed);
@@ -202,8 +204,8 @@ mod tests {
         let writes =
             vec![write(1, None), write(2, None), write(3, None), write(4, Some("timeout")), write(5, Some("refused"))];
         let reads = [
-            Read::parse(Some("a-1".to_owned()), "1) \"k100000001\"\r\n2) 100000003,100000004 1000000020"),
-            Read::parse(Some("b-1".to_owned()), "[100000001,100000004]"),
+            Read::new(Some("a-1".to_owned()), &values_in("1) \"k100000001\"\r\n2) 100000003,100000004 1000000020")),
+            Read::new(Some("b-1".to_owned()), &values_in("[100000001,100000004]")),
         ];
         let report = WritesReport::new("writes", writes, &reads, 0);
 

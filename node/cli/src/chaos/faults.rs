@@ -11,7 +11,7 @@ use starling_apply::{store_of, table_of};
 use starling_documents::{Document, DocumentName};
 use starling_experiment::{HEALING_TIMEOUT, active_time};
 use starling_history::{FaultState, FaultsReport};
-use starling_proto::{Finding, ServiceName, joined, node_list};
+use starling_proto::{ServiceName, joined, node_list};
 use starling_routes::{FAULT_KIND, Fault};
 use tokio::time::Instant;
 
@@ -20,7 +20,7 @@ use crate::documents::name::known_name;
 use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
-use crate::output::{self, Listing, column, print_result, sanitize, time_and_remaining, wide_column};
+use crate::output::{Listing, column, print_result, sanitize, time_and_remaining, wide_column};
 
 /// The time at which the fault ends by itself; `None` if the fault has no such time.
 fn end_of(fault: &Fault) -> Option<Timestamp> {
@@ -104,35 +104,32 @@ fn is_apart(fault: &Fault, member: &MemberReport, members: &[MemberReport]) -> b
     sides.is_some_and(|(links, this)| links.separates((&this.name, &this.zone), (&member.name, &member.zone)))
 }
 
-/// Stops the faults that `wanted` names. If `wanted` is empty, stops all faults that the key may sign.
+/// Stops the faults that `wanted` names. If `wanted` is empty, stops all faults that the key may sign, and fails if
+/// another one still runs.
 pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failure> {
     let mut stopped = Vec::new();
     let mut deadline = None;
 
     // Without names, repeat until no such fault runs: the end of a partition may reveal faults that only the other side had.
-    loop {
+    let forbidden = loop {
         let signing = target.signer.open(&target.global()).await?;
-        let names = if wanted.is_empty() { all_faults(&signing) } else { named_faults(&signing, wanted)? };
-        let (names, forbidden): (Vec<_>, Vec<_>) =
-            names.into_iter().partition(|name| !wanted.is_empty() || may_sign(&signing, name));
+        let mut names = if wanted.is_empty() { all_faults(&signing) } else { named_faults(&signing, wanted)? };
+        names.retain(|name| !wanted.is_empty() || may_sign(&signing, name));
         if !names.is_empty() {
             delete(target, &signing, &names, &down_before(target, &signing, &names).await).await?;
             stopped.extend(names.iter().map(Fault::label));
         }
         if !wanted.is_empty() {
-            break;
+            break Vec::new();
         }
 
         let report = target.faults().await?;
         let running = report.faults.iter().filter(|(_, state)| !state.running_on.is_empty()).map(|(id, _)| id);
-        let remaining: Vec<_> = running.filter(|id| may_sign(&signing, &name_of(id))).collect();
+        let (remaining, forbidden): (Vec<_>, Vec<_>) =
+            running.cloned().partition(|id| may_sign(&signing, &name_of(id)));
         if remaining.is_empty() {
-            if !forbidden.is_empty() {
-                let message = format!("this key may not stop {}", joined(forbidden.iter().map(Fault::label)));
-                output::report(&Finding::warning(message));
-            }
             warn_of_missing(&report.missing);
-            break;
+            break forbidden;
         }
 
         if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + HEALING_TIMEOUT) {
@@ -143,13 +140,26 @@ pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failu
         // Unlock the CA directory, so that other commands can sign during the sleep.
         drop(signing);
         tokio::time::sleep(EFFECT_POLL_INTERVAL).await;
-    }
+    };
 
-    if stopped.is_empty() {
+    if stopped.is_empty() && forbidden.is_empty() {
         eprintln!("no fault to stop");
     }
     let rows: Vec<_> = stopped.iter().map(|id| ("stopped", id.clone())).collect();
-    print_result(target.global.output, &stopped.join("\n"), &json!({ "stopped": stopped }), &rows)
+    print_result(target.global.output, &stopped.join("\n"), &json!({ "stopped": stopped }), &rows)?;
+
+    let Some(first) = forbidden.first() else { return Ok(()) };
+    let hint = match name_of(first).namespace.as_str() {
+        "" => "a fault between hosts needs the owner's key: pass --dir CA".to_owned(),
+        namespace => {
+            format!("{first} needs the key of an editor of the namespace {namespace}, or the owner's with --dir CA")
+        }
+    };
+    Err(Failure::new(
+        Exit::Denied,
+        sanitize(&format!("this key may not stop {}, which still runs", joined(&forbidden))),
+        hint,
+    ))
 }
 
 fn all_faults(signing: &Signing) -> Vec<DocumentName> {

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::Serialize;
 use starling_documents::RefusalKind;
-use starling_experiment::{HostsFile, HostsKeeper, VirtualHost, VirtualHosts};
+use starling_experiment::{HostsFile, HostsKeeper, HostsOptions, VirtualHost, VirtualHosts};
 use starling_manifest::{read_one, refuse_file};
 use starling_proto::{Finding, duration, joined};
 
@@ -37,7 +37,7 @@ pub(crate) struct UpArguments {
     /// Time after which the hosts end by themselves
     #[arg(long = "for", value_name = "TIME", value_parser = duration, default_value = "1h")]
     lifetime: Duration,
-    /// Copy the logs of all programs to this directory after the command
+    /// Copy the logs of all programs to this directory after the command; if it fails, also their data
     #[arg(long, value_name = "DIR", value_parser = path(), requires = "exec")]
     logs: Option<PathBuf>,
 }
@@ -79,18 +79,25 @@ const HOSTS: Listing<HostRow> = Listing {
 };
 
 pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), Failure> {
-    let path = &arguments.file;
     let mut signals = ShutdownSignals::listen_with_hangup()?;
-    let document = read_one(path)?;
-    let base = directory_of(path)?;
-    let file = HostsFile::read(&document.to_value())
-        .map_err(|problems| refuse_file(path, &document, RefusalKind::Invalid, problems))?;
+    let file = read_hosts_file(&arguments.file)?;
+    let base = directory_of(&arguments.file)?;
+    let options = HostsOptions {
+        base: &base,
+        lifetime: arguments.lifetime,
+        is_standing: arguments.exec.is_none(),
+        needed_paths: &[],
+    };
 
-    let keeper = unless_signalled(&mut signals, HostsKeeper::create(&file, &base, arguments.lifetime)).await?;
+    let keeper = unless_signalled(&mut signals, HostsKeeper::create(&file, options)).await?;
     let started = unless_signalled(&mut signals, keeper.start(&file)).await;
     let result = match (started, &arguments.exec) {
         (Err(failure), _) => Err(failure),
-        (Ok(()), Some(script)) => execute(&keeper.hosts, script, arguments.lifetime, &mut signals).await,
+        (Ok(()), Some(script)) => {
+            let command =
+                VirtualHosts::shell(Some((&keeper.hosts, &keeper.hosts.all()[0])), &std::env::current_dir()?, script);
+            execute(&keeper.hosts, command, arguments.lifetime, &mut signals).await
+        }
         (Ok(()), None) => {
             let row = |host: &VirtualHost| HostRow {
                 name: host.name.clone(),
@@ -109,7 +116,9 @@ pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), F
         }
     };
 
-    if let Err(failure) = copy_logs(&keeper.hosts, arguments.logs.as_deref()) {
+    if let (Some(directory), false) = (&arguments.logs, matches!(result, Ok(0))) {
+        save_evidence(&keeper.hosts, directory).await;
+    } else if let Err(failure) = copy_logs(&keeper.hosts, arguments.logs.as_deref()) {
         output::report_multiline(&Finding::warning(failure.message()));
     }
     drop(keeper);
@@ -119,7 +128,21 @@ pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), F
     }
 }
 
-async fn unless_signalled<T>(
+pub(super) fn read_hosts_file(path: &Path) -> Result<HostsFile, Failure> {
+    let document = read_one(path)?;
+    Ok(HostsFile::read(&document.to_value())
+        .map_err(|problems| refuse_file(path, &document, RefusalKind::Invalid, problems))?)
+}
+
+/// Ends the programs, and copies the files of the hosts. An error is only a warning, so that it does not hide the verdict.
+pub(super) async fn save_evidence(hosts: &VirtualHosts, directory: &Path) {
+    if let Err(error) = hosts.save_evidence(directory).await {
+        let message = format!("the files of the hosts were not copied to {}: {error:#}", directory.display());
+        output::report_multiline(&Finding::warning(message));
+    }
+}
+
+pub(super) async fn unless_signalled<T>(
     signals: &mut ShutdownSignals,
     task: impl Future<Output = anyhow::Result<T>>,
 ) -> Result<T, Failure> {
@@ -130,14 +153,13 @@ async fn unless_signalled<T>(
     }
 }
 
-/// Returns the exit status of the script, as a shell gives it.
-async fn execute(
+/// Runs a command of the first host. Returns its exit status, as a shell gives it.
+pub(super) async fn execute(
     hosts: &VirtualHosts,
-    script: &str,
+    mut command: Command,
     lifetime: Duration,
     signals: &mut ShutdownSignals,
 ) -> Result<i32, Failure> {
-    let mut command = VirtualHosts::shell(Some((hosts, &hosts.all()[0])), &std::env::current_dir()?, script);
     command.process_group(0).stdin(Stdio::null());
     let mut child = tokio::process::Command::from(command).spawn()?;
     let group = child.id().map(|id| Pid::from_raw(id.cast_signed())).expect("nobody has waited for it");

@@ -87,7 +87,12 @@ impl<'t> Injector<'t> {
         let sides = spec["between"].as_array().cloned().unwrap_or_default();
         for side in sides.into_iter().filter(|side| side["nodes"] != json!([])) {
             spec["between"] = json!([side]);
-            self.review(&spec).await.map_err(as_usage_error)?;
+            // A side may list all hosts, and leave the selected ones to the other side. So only unknown names count here.
+            if let Err(failure) = self.review(&spec).await
+                && failure.exit() != Exit::Usage
+            {
+                return Err(as_usage_error(failure));
+            }
         }
 
         // The placeholder host does not exist, so it does not count toward the blast radius.
@@ -213,6 +218,10 @@ impl<'t> Injector<'t> {
         let report = self.target.faults().await?;
         warn_of_unsupported(&report.unsupported);
         warn_of_missing(&report.missing);
+        for (name, _) in report.faults.iter().filter(|(_, state)| !state.running_on.is_empty()) {
+            let warning = Finding::warning(format!("the fault {name} is already running"));
+            output::report(&warning.with_hint(format!("`starling chaos stop {name}` ends it")));
+        }
         if !report.clocks_ahead.is_empty() {
             let clocks = node_list(report.clocks_ahead.iter().map(|(node, seconds)| format!("{node} ({seconds}s)")));
             let message = sanitize(&format!("a fault would end early where the clock is ahead: {clocks}"));

@@ -1,9 +1,9 @@
 //! Prints the result of an experiment.
 
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use starling_experiment::{
-    Check, FaultRun, Figures, Note, RunOutcome, StepRun, Subject, Verdict, WriteRecord, WritesReport,
+    Check, CheckResult, FaultRun, Figures, Note, RunOutcome, StepRun, Subject, Verdict, WriteRecord, WritesReport,
 };
 
 use crate::failure::Failure;
@@ -81,28 +81,47 @@ struct TimedNote<'o> {
     note: &'o Note,
 }
 
+#[derive(Serialize)]
+struct TimedCheck<'o> {
+    #[serde(flatten)]
+    check: &'o Check,
+    /// The time at which it began to fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds: Option<f64>,
+}
+
 /// The result of a scenario.
 pub(super) fn print_run(format: Format, outcome: &RunOutcome) -> Result<(), Failure> {
     match format {
         Format::Table | Format::Wide => print_tables(format, outcome),
         Format::Name => CHECKS.print(format, &outcome.checks),
-        _ => {
-            let output: Vec<_> =
-                outcome.notes.iter().map(|note| TimedNote { seconds: outcome.seconds(note.at), note }).collect();
-            let result = json!({
-                "name": outcome.name,
-                "result": outcome.verdict(),
-                "inconclusive": outcome.verdict() == Verdict::Inconclusive,
-                "mesh_only": outcome.is_mesh_only,
-                "checks": outcome.checks,
-                "faults": outcome.faults,
-                "figures": figure_rows(outcome),
-                "output": output,
-                "writes": outcome.writes,
-            });
-            print_document(format, &result)
-        }
+        _ => print_document(format, &run_document(outcome)),
     }
+}
+
+/// The result of a scenario as JSON.
+pub(super) fn run_document(outcome: &RunOutcome) -> Value {
+    let output: Vec<_> =
+        outcome.notes.iter().map(|note| TimedNote { seconds: outcome.seconds(note.at), note }).collect();
+    let timed =
+        |check| TimedCheck { check, seconds: (check.result < CheckResult::Passed).then(|| outcome.seconds(check.at)) };
+    let steps =
+        outcome.steps.iter().map(|step| json!({ "name": step.name, "seconds": outcome.seconds(step.period.start) }));
+
+    json!({
+        "name": outcome.name,
+        "result": outcome.verdict(),
+        "inconclusive": outcome.verdict() == Verdict::Inconclusive,
+        "mesh_only": outcome.is_mesh_only,
+        "checks": outcome.checks.iter().map(timed).collect::<Vec<_>>(),
+        "steps": steps.collect::<Vec<_>>(),
+        "faults": outcome.faults,
+        "figures": figure_rows(outcome),
+        "output": output,
+        "writes": outcome.writes,
+        "anomalies": outcome.anomalies,
+        "warnings": outcome.warnings,
+    })
 }
 
 /// Prints the result of a command with a single fault. Prints nothing if the fault was never published.
@@ -153,6 +172,10 @@ fn print_tables(format: Format, outcome: &RunOutcome) -> Result<(), Failure> {
                 WRITES.print(format, &records[..records.len().min(max_rows)])?;
             }
         }
+    }
+
+    for anomaly in &outcome.anomalies {
+        write_stdout(&format!("\n{anomaly}"))?;
     }
 
     write_stdout("\n")?;

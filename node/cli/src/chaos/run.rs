@@ -1,22 +1,23 @@
 //! Runs an experiment on the terminal: shows its progress, prints its result and writes its reports.
 
 use std::cell::Cell;
-use std::fs::File;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use starling_documents::RefusalKind;
 use starling_experiment::{
-    FaultRun, Figures, LiveFigures, Player, RestoreGuard, RunError, RunErrorKind, RunObserver, RunOutcome, Scenario,
-    html, junit,
+    FaultRun, Figures, Layout, LiveFigures, Player, RestoreGuard, RunError, RunErrorKind, RunObserver, RunOutcome,
+    Scenario, SearchFile,
 };
-use starling_proto::{Finding, duration};
+use starling_manifest::{Node, read_one, refuse_file};
+use starling_proto::{Finding, duration, short_list};
 use tokio::time::Instant;
 
+use super::hosts::directory_of;
 use super::injector::Injector;
+use super::reports::{Reports, create_empty, write_evidence};
 use super::result::{print_fault, print_run};
-use crate::args::path;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, millis, percent, sanitize};
 use crate::runtime::ShutdownSignals;
@@ -25,29 +26,67 @@ use crate::runtime::ShutdownSignals;
 const BASELINE_PERIOD: Duration = Duration::from_secs(10);
 /// Interval of the live figures if stderr is no terminal, in seconds.
 const LOG_INTERVAL: u64 = 5;
+/// Maximum number of silent members that the live figures name.
+const MAX_SILENT_NAMES: usize = 3;
 
-/// The files that a run writes.
-#[derive(Debug, Args)]
-pub(super) struct Reports {
-    /// Write a report with a timeline, as one HTML file
-    #[arg(long, value_name = "FILE", value_parser = path())]
-    report: Option<PathBuf>,
-    /// Write the checks as JUnit XML
-    #[arg(long, value_name = "FILE", value_parser = path())]
-    #[allow(clippy::doc_markdown, reason = "text of --help")]
-    junit: Option<PathBuf>,
+/// A scenario or a search file, which gives errors their lines.
+pub(super) struct ScenarioFile<'p> {
+    path: &'p Path,
+    document: Node,
 }
 
-impl Reports {
-    /// Removes the reports of an earlier run, so that CI does not show them if this one is refused.
-    pub(super) fn remove_old(&self, scenario: &Path) -> Result<(), Failure> {
-        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let files: Vec<_> = self.report.iter().chain(&self.junit).map(|file| real(file)).collect();
-        if files.contains(&real(scenario)) || files.len() == 2 && files[0] == files[1] {
-            return Err(Failure::new(Exit::Usage, "each report needs a file of its own", ""));
+impl<'p> ScenarioFile<'p> {
+    pub(super) fn read(path: &'p Path) -> Result<Self, Failure> {
+        Ok(Self { path, document: read_one(path)? })
+    }
+
+    pub(super) fn scenario(&self) -> Result<Scenario, Failure> {
+        Scenario::read(&self.document.to_value(), &self.name())
+            .map_err(|problems| self.refuse(RefusalKind::Invalid, problems))
+    }
+
+    pub(super) fn search(&self, layout: &Layout) -> Result<SearchFile, Failure> {
+        let file = SearchFile::read(&self.document.to_value(), &self.name(), layout);
+        file.map_err(|problems| self.refuse(RefusalKind::Invalid, problems))
+    }
+
+    /// Compares a scenario with the virtual hosts, and with the services if they are known.
+    pub(super) fn check_names(
+        &self,
+        scenario: &Scenario,
+        services: Option<&[String]>,
+        hosts: Option<&Layout>,
+    ) -> Result<(), Failure> {
+        let mut unknown = services.map(|services| scenario.unknown_services(services)).unwrap_or_default();
+        unknown.extend(scenario.unknown_hosts(hosts));
+        if !unknown.is_empty() {
+            return Err(self.refuse(RefusalKind::NotFound, unknown));
         }
-        files.iter().filter(|file| file.is_file()).try_for_each(std::fs::remove_file)?;
-        Ok(())
+
+        let excess = scenario.excess_operations(hosts);
+        if excess.is_empty() { Ok(()) } else { Err(self.refuse(RefusalKind::Invalid, excess)) }
+    }
+
+    /// The directory in which the commands of the scenario run.
+    pub(super) fn directory_of(&self, scenario: &Scenario) -> Result<PathBuf, Failure> {
+        let own = directory_of(self.path)?;
+        if scenario.directory.as_os_str().is_empty() {
+            return Ok(own);
+        }
+
+        let directory = own.join(&scenario.directory);
+        directory.canonicalize().ok().filter(|path| path.is_dir()).ok_or_else(|| {
+            let problem = Finding::error_at("directory", format!("{} is no directory", directory.display()), "");
+            self.refuse(RefusalKind::Invalid, vec![problem])
+        })
+    }
+
+    fn name(&self) -> String {
+        self.path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    fn refuse(&self, kind: RefusalKind, problems: Vec<Finding>) -> Failure {
+        refuse_file(self.path, &self.document, kind, problems).into()
     }
 }
 
@@ -57,12 +96,16 @@ pub(super) async fn play_scenario(
     injector: &Injector<'_>,
     directory: &Path,
     reports: &Reports,
+    out: Option<&Path>,
 ) -> Result<(), Failure> {
     let target = injector.target;
+    out.map(create_empty).transpose()?;
 
     // On virtual hosts only. The guard lives until the end of this function.
-    let _guard = target.hosts.as_ref().map(|_| RestoreGuard::start()).transpose()?;
-    let (outcome, result) = Box::pin(play(scenario, injector, directory, reports, Duration::ZERO)).await?;
+    let guard = target.hosts.as_ref().map(|_| RestoreGuard::start()).transpose()?;
+    let (outcome, result) =
+        Box::pin(play(scenario, injector, directory, reports, guard.as_ref(), Duration::ZERO)).await?;
+    let saved = out.map_or(Ok(()), |out| write_evidence(out, &outcome));
     let printed = print_run(target.global.output, &outcome);
 
     // Restore the hosts, so that the next scenario starts from the same state.
@@ -71,7 +114,7 @@ pub(super) async fn play_scenario(
     {
         output::report_multiline(&Finding::warning(format!("the virtual hosts are not as before: {error:#}")));
     }
-    result.and(printed)
+    result.and(saved).and(printed)
 }
 
 /// A command with a single fault, such as `starling chaos delay`.
@@ -81,7 +124,7 @@ pub(super) async fn watch_fault(
     reports: &Reports,
 ) -> Result<(), Failure> {
     let format = injector.target.global.output;
-    let (outcome, result) = Box::pin(play(scenario, injector, Path::new("."), reports, BASELINE_PERIOD)).await?;
+    let (outcome, result) = Box::pin(play(scenario, injector, Path::new("."), reports, None, BASELINE_PERIOD)).await?;
     result.and(print_fault(format, &outcome))
 }
 
@@ -91,10 +134,11 @@ async fn play(
     injector: &Injector<'_>,
     directory: &Path,
     reports: &Reports,
+    guard: Option<&RestoreGuard>,
     baseline: Duration,
 ) -> Result<(RunOutcome, Result<(), Failure>), Failure> {
     let step_width = scenario.steps.iter().map(|step| step.name.chars().count()).max().unwrap_or(0);
-    let console = Console { step_width, next_line: Cell::new(Instant::now()) };
+    let console = Console { guard, step_width, next_line: Cell::new(Instant::now()) };
     // Each attempt of a probe needs file descriptors.
     starling_host::fd_limit::raise_fd_limit();
     let player = Player::new(scenario, injector, &console, directory)?;
@@ -108,8 +152,7 @@ async fn play(
         return Err(Failure::new(Exit::NotTested, "the virtual hosts end before the experiment would", hint));
     }
 
-    // Create the files first: an unwritable path fails before the experiment, and no report of an earlier run remains.
-    let files = [reports.report.as_deref().map(create).transpose()?, reports.junit.as_deref().map(create).transpose()?];
+    reports.begin(&scenario.name)?;
 
     let (outcome, result) = Box::pin(player.run(baseline, async || signals.next().await)).await;
     let result = result.map_err(|error| Failure::from(RunError { message: sanitize(&error.message), ..error }));
@@ -117,27 +160,29 @@ async fn play(
         output::report(&Finding::warning(warning));
     }
 
-    let write = |(file, render): (Option<File>, fn(&RunOutcome) -> String)| {
-        file.map_or(Ok(()), |mut file| file.write_all(render(&outcome).as_bytes()))
-    };
-    let written = files.into_iter().zip([html, junit]).try_for_each(write);
-    Ok((outcome, result.and(written.map_err(|error| Failure::failed(format!("the report was not written: {error}"))))))
+    let written = reports.write(&outcome);
+    Ok((outcome, result.and(written)))
 }
 
-/// Shows the progress of a run on stderr.
-struct Console {
+/// Shows the progress of a run on stderr, and names its faults to the guard.
+struct Console<'g> {
+    guard: Option<&'g RestoreGuard>,
     step_width: usize,
     // The earliest time for the next progress line.
     next_line: Cell<Instant>,
 }
 
-impl RunObserver for Console {
+impl RunObserver for Console<'_> {
     fn fault_starts(&self, FaultRun { name, effect, period, .. }: &FaultRun) {
+        if let Some(guard) = self.guard {
+            guard.watch_fault(name);
+        }
+
         let time = duration::format_compound(Duration::from_millis(period.end - period.start));
         eprintln!("{name}: {effect}, for {time}; Ctrl-C ends it");
     }
 
-    fn progress(&self, LiveFigures { elapsed, step, subjects }: &LiveFigures) {
+    fn progress(&self, LiveFigures { elapsed, step, subjects, silent }: &LiveFigures) {
         if Instant::now() < self.next_line.get() {
             return;
         }
@@ -145,7 +190,9 @@ impl RunObserver for Console {
         let cells = subjects.iter().map(|(subject, Figures { success, rate, p99, .. })| {
             format!("{subject} {:>7} {rate:>4.0}/s p99 {:>8}", percent(*success), millis(*p99))
         });
-        let calls = if subjects.is_empty() { "no calls".to_owned() } else { cells.collect::<Vec<_>>().join(" | ") };
+        let missing = (!silent.is_empty()).then(|| format!("no data from {}", short_list(silent, MAX_SILENT_NAMES)));
+        let cells: Vec<_> = cells.chain(missing).collect();
+        let calls = if cells.is_empty() { "no calls".to_owned() } else { cells.join(" | ") };
         let width = self.step_width;
         eprintln!("{}", sanitize(&format!("{:>4}s  {step:width$}  {calls}", elapsed.as_secs())));
 
@@ -172,8 +219,4 @@ impl From<RunError> for Failure {
 
 fn is_interrupted(result: &Result<(), Failure>) -> bool {
     result.as_ref().is_err_and(|failure| matches!(failure.exit(), Exit::Interrupted | Exit::Terminated | Exit::HungUp))
-}
-
-fn create(file: &Path) -> Result<File, Failure> {
-    File::create(file).map_err(|error| Failure::new(Exit::Usage, format!("{}: {error}", file.display()), ""))
 }

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use starling_history::{
-    ALL, BUCKET, Call, CallStats, Cause, Diagnosis, Endpoint, EndpointId, EventKind, EventReport, HOUR, LimitView,
-    LinkReport, Member, MemberState, Mesh, Missing, Pair, SeriesQuery, Severity, Traffic, TrafficStats,
+    ALL, BUCKET, Call, CallStats, Cause, Diagnosis, Endpoint, EndpointId, EventKind, EventReport, HOUR, InjectedFault,
+    LimitView, LinkReport, Member, MemberState, Mesh, Missing, Pair, SeriesQuery, Severity, Traffic, TrafficStats,
 };
 
 use crate::charts::{Axis, Chart, Charts};
@@ -185,6 +185,7 @@ impl<'m> Selection<'m> {
                 failing_calls: mesh.failing_calls,
                 problems: mesh.problems().len(),
                 namespace: common_namespace(mesh),
+                faults: mesh.catalog.faults.iter().map(RunningFault::from).collect(),
             },
             axis: self.axis,
             problems: mesh.problems().iter().take(MAX_PROBLEMS).map(ProblemView::from).collect(),
@@ -497,6 +498,22 @@ struct Summary {
     failing_calls: usize,
     problems: usize,
     namespace: String,
+    faults: Vec<RunningFault>,
+}
+
+/// A fault of `starling chaos`.
+#[derive(Debug, Serialize)]
+struct RunningFault {
+    name: String,
+    effect: String,
+    /// In Unix seconds.
+    until: Option<u64>,
+}
+
+impl From<&InjectedFault> for RunningFault {
+    fn from(fault: &InjectedFault) -> Self {
+        Self { name: fault.name.clone(), effect: fault.effect.clone(), until: fault.until.map(|millis| millis / 1_000) }
+    }
 }
 
 #[derive(Debug, Serialize)]

@@ -44,6 +44,7 @@
  * The response of `GET /v1/mesh`; see node/observability/dashboard/src/page.rs.
  * @typedef {object} Page
  * @property {Record<'name' | 'node' | 'version' | 'namespace', string> & { missing: Missing[], captured: boolean | null }
+ *   & { faults: { name: string, effect: string, until: number | null }[] }
  *   & Record<'now' | 'seconds' | 'members' | 'services' | 'calls' | 'failing_calls' | 'problems', number>} mesh
  * @property {{ start: number, step: number, points: number }} axis
  * @property {Problem[]} problems

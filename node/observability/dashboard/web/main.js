@@ -78,7 +78,7 @@ function render() {
     header(view),
     h('section.top', { 'aria-label': 'State of the mesh' },
       h('div', { role: 'alert' }, state.page && resource.failure && staleNotice(resource)),
-      state.page ? [h('div.head', headline(), momentNotice(resource)), timeline()] : noData(resource),
+      state.page ? [experimentBanner(), h('div.head', headline(), momentNotice(resource)), timeline()] : noData(resource),
       // Without figures, so that a screen reader speaks only when the problem changes.
       h('div.reader-only', { role: 'status' }, state.page && (problem ? short(`${problem.subject} needs attention: ${problem.cause}`) : 'No problems'))),
     h('main', { tabindex: -1 }, content),
@@ -132,6 +132,20 @@ function header(view) {
     icon('Light or dark', { onclick: switchTheme }, h('circle', { cx: 8, cy: 8, r: 6 }), h('path', { d: 'M8 2a6 6 0 0 1 0 12z', fill: 'currentColor' })));
 }
 
+/** One line for all running faults of `starling chaos`. */
+function experimentBanner() {
+  const { faults, now, members, missing } = state.page.mesh;
+  if (faults.length === 0) return null;
+
+  const [first] = faults;
+  const others = faults.length > 1 ? `, and ${count(faults.length - 1, 'further fault')}` : '';
+  const seconds = Math.max(0, ...faults.map((fault) => (fault.until ?? Infinity) - now));
+  const time = Number.isFinite(seconds) ? `${Math.floor(seconds / 60)}:${String(seconds % 60).padStart(2, '0')} left` : 'until it is stopped';
+  return h('p.experiment',
+    h('span', h('b', 'Experiment: '), `${first.effect}${others} · ${time} · ${members - missing.length} of ${count(members, 'host')} visible`),
+    h('code', `starling chaos stop ${others ? '--all' : first.name} --dir CA`));
+}
+
 function headline() {
   const [problem, { mesh, total }] = [mainProblem(), state.page];
   if (!problem) {
@@ -177,11 +191,12 @@ function momentNotice({ received }) {
 function timeline() {
   const { total, mesh } = state.page;
   const { rate, grade } = figures(total);
+  const scope = mesh.missing.length > 0 ? `${mesh.members - mesh.missing.length} of ${count(mesh.members, 'host')}` : 'Whole mesh';
   return mesh.calls > 0 && h('div.time',
     h('div.row', h('div'), flags(), h('div')),
     h('div.row',
-      h('div.label.small', h('div.muted', 'Whole mesh'), 'requests, ', h('span.bad', 'not served')),
-      plot(trafficLines(total), { height: 40, label: 'Requests and share of those not served, whole mesh' }),
+      h('div.label.small', h('div.muted', scope), 'requests, ', h('span.bad', 'not served')),
+      plot(trafficLines(total), { height: 40, label: 'Requests and share of those not served' }),
       h('div.value.small', h('b', number(rate)), '/s', h('div', { class: grade !== 'ok' && 'bad' }, outcome(total, ' failed')))),
     h('div.row', h('div'), axisLabels(), h('div')));
 }

@@ -1,10 +1,13 @@
 //! `starling chaos up`, `run`, `exec` and `down`: verdicts, reports, and what an interrupted run leaves.
 
+mod clients;
 mod evidence;
 mod examples;
+mod fresh_hosts;
 mod network;
 mod processes;
 mod project;
+mod search;
 
 use std::fs;
 use std::process::{Command, Stdio};

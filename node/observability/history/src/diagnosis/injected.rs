@@ -19,10 +19,11 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// Adds the fault of the link between two hosts, if there is one, to the finding that they do not reach each other.
+    /// Adds the fault of the link between two hosts, if there is one, to the finding that they do not reach each other. Its
+    /// name comes first, because narrow screens cut the end.
     pub(super) fn or_injected(&self, mut finding: Finding, from: &str, to: &str) -> Finding {
         if let Some(fault) = self.mesh.catalog.faults.iter().find(|fault| separates(fault, from, to)) {
-            finding.text = format!("{}, while {}", finding.text, describe(fault));
+            finding.text = format!("the fault {} is injected, and {}", fault.name, finding.text);
         }
         finding
     }

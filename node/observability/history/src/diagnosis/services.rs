@@ -13,7 +13,7 @@ use super::problem::{
 };
 use super::symptoms::{failing_since, slow_since, timeouts_since};
 use super::versions::WorseVersion;
-use crate::mesh::Traffic;
+use crate::mesh::{Mesh, Traffic};
 use crate::text::{calls_noun, latency, percent};
 use crate::windows::RECENT;
 
@@ -75,7 +75,7 @@ impl Diagnosis<'_> {
             (Some(problem), Some(losers)) => {
                 Some(MeshProblem { cause: format!("{}; {}", problem.cause, losers.text), ..problem })
             }
-            (None, Some(losers)) => Some(with_serving_losers(&health, losers)),
+            (None, Some(losers)) => Some(with_serving_losers(self.mesh, &health, losers)),
             (problem, None) => problem,
         }
     }
@@ -90,7 +90,7 @@ impl Diagnosis<'_> {
 
         let effect =
             Effect { severity: Severity::Degraded, text: effect.to_owned(), since: cause.at, harm: Some(harm) };
-        problem(health, effect, cause)
+        problem(self.mesh, health, effect, cause)
     }
 
     fn with_symptom(&self, health: &ServiceHealth<'_>, symptom: Symptom, since: u64) -> MeshProblem {
@@ -114,7 +114,12 @@ impl Diagnosis<'_> {
         };
 
         let harm = traffic.recent.losses().saturating_add(traffic.recent.slow / SLOW_REQUESTS_PER_LOSS);
-        problem(health, Effect { severity, text, since, harm: Some(harm) }, self.cause(health, symptom, since))
+        problem(
+            self.mesh,
+            health,
+            Effect { severity, text, since, harm: Some(harm) },
+            self.cause(health, symptom, since),
+        )
     }
 
     /// An endpoint has a fault, and callers do not notice it.
@@ -129,17 +134,17 @@ impl Diagnosis<'_> {
         };
 
         let effect = Effect { severity: Severity::Degraded, text, since: fault.at, harm: None };
-        Some(problem(health, effect, self.cause_of_fault(health, fault)))
+        Some(problem(self.mesh, health, effect, self.cause_of_fault(health, fault)))
     }
 }
 
 /// Only demoted versions serve, and callers do not notice it.
-fn with_serving_losers(health: &ServiceHealth<'_>, losers: Finding) -> MeshProblem {
+fn with_serving_losers(mesh: &Mesh, health: &ServiceHealth<'_>, losers: Finding) -> MeshProblem {
     let text = "runs on a demoted version".to_owned();
-    problem(health, Effect { severity: Severity::Degraded, text, since: losers.at, harm: None }, losers)
+    problem(mesh, health, Effect { severity: Severity::Degraded, text, since: losers.at, harm: None }, losers)
 }
 
-fn problem(health: &ServiceHealth<'_>, effect: Effect, cause: Finding) -> MeshProblem {
+fn problem(mesh: &Mesh, health: &ServiceHealth<'_>, effect: Effect, cause: Finding) -> MeshProblem {
     let ServiceHealth { name, traffic, faults, worst_port, .. } = health;
     let Effect { severity, text, since, harm } = effect;
     let is_masked = harm.is_none();
@@ -155,7 +160,9 @@ fn problem(health: &ServiceHealth<'_>, effect: Effect, cause: Finding) -> MeshPr
     }
     add(since, format!("{name} {text}"));
     if is_masked && traffic.recent.calls() > 0 && traffic.recent.losses() == 0 {
-        add(since, format!("other endpoints serve all {}", calls_noun(&traffic.window)));
+        // A member that does not respond may be behind a partition, where all its calls fail.
+        let scope = if mesh.missing.is_empty() { "" } else { " of the members that respond" };
+        add(since, format!("other endpoints serve all {}{scope}", calls_noun(&traffic.window)));
     }
 
     MeshProblem {

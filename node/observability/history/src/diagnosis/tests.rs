@@ -59,7 +59,7 @@ fn crash_of_a_host_is_named_although_no_request_fails() {
     mesh.set_down("c");
     let expected = (Cause::HostDown, "orders has 1 of 2 endpoints left: host c does not respond");
     let problem = check(mesh, only_b, expected, |mesh| mesh.set_alive("c", &["orders"]));
-    assert_eq!(problem.steps.last().unwrap().text, "other endpoints serve all requests");
+    assert_eq!(problem.steps.last().unwrap().text, "other endpoints serve all requests of the members that respond");
 }
 
 #[test]

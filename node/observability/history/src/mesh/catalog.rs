@@ -67,6 +67,8 @@ pub struct InjectedFault {
     pub name: String,
     /// Such as `delay 500ms`.
     pub effect: String,
+    /// Time at which it ends by itself, in Unix milliseconds.
+    pub until: Option<u64>,
     /// The services whose requests the fault may hit.
     pub services: BTreeSet<String>,
     /// The callers whose requests the fault may hit; empty for all.

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::project::{Project, output_of};
 use crate::examples::{assert_cleaned_up, example};
 
-/// Runs an example with the command of its README, and returns its result and its HTML report.
+/// Runs an example with `up --exec`, and returns its result and its HTML report.
 #[track_caller]
 fn run(name: &str, scenario: &str, exit_code: i32) -> (Value, String) {
     let project = Project::new();

@@ -73,8 +73,8 @@ impl Project {
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.starling[0]);
         command.args(&self.starling[1..]).arg("chaos").args(arguments).current_dir(&self.files);
-        // The home directory of root may be in the PATH, and is closed to other users.
-        command.env("TMPDIR", self.temporary.path()).env("PATH", "/usr/bin:/bin:/usr/sbin:/sbin");
+        // The PATH of an ordinary user, which lacks the directory of `nft`.
+        command.env("TMPDIR", self.temporary.path()).env("PATH", "/usr/bin:/bin");
         command
     }
 
