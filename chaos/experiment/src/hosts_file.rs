@@ -81,8 +81,10 @@ impl HostsFile {
             )]
         } else if file.services.len() > MAX_SERVICES {
             vec![Finding::error_at("services", format!("the limit is {MAX_SERVICES}"), "")]
-        } else if let Some(path) = file.private.iter().find(|path| !path.is_absolute() || !path.is_dir()) {
-            let cause = format!("{} is not the absolute path of a directory", shown(&path.to_string_lossy()));
+        } else if let Some(path) =
+            file.private.iter().find(|path| !path.is_absolute() || !path.is_dir() || path.parent().is_none())
+        {
+            let cause = format!("{} is not the absolute path of a directory below /", shown(&path.to_string_lossy()));
             vec![Finding::error_at("private", cause, "write private: [/tmp, /run]")]
         } else {
             file.problems_of_services()

@@ -23,7 +23,7 @@ use crate::outcome::ProbeCopy;
 use crate::placement::Placement;
 use crate::probe::{Attempt, Prober};
 use crate::register::RegisterVerdict;
-use crate::scenario::Model;
+use crate::scenario::{Model, StepAction};
 use crate::workload::Workload;
 use crate::workplace::Workplace;
 use crate::writes::Store;
@@ -279,8 +279,10 @@ impl<'r, I: FaultInjector> Player<'r, I> {
         }
 
         // An anomaly stands even if the run has broken off.
+        let first_fault = self.first_fault(outcome);
         for workload in self.registers() {
-            let RegisterVerdict { check, anomalies, histories } = workload.judge_registers(outcome.period.start);
+            let RegisterVerdict { check, anomalies, histories } =
+                workload.judge_registers(outcome.period.start, first_fault);
             outcome.checks.push(check.named(format!("probe {}: linearizable", workload.probe.name)));
             outcome.anomalies.extend(anomalies);
             outcome.histories.extend(histories);
@@ -291,6 +293,18 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             Some(hosts) => crashes::check_during(hosts, self.scenario, outcome),
             None => outcome.is_mesh_only = !outcome.faults.is_empty(),
         }
+    }
+
+    /// The start of the first fault or process step.
+    fn first_fault(&self, outcome: &RunOutcome) -> Option<u64> {
+        let changes_processes = |run: &&StepRun| {
+            self.scenario
+                .steps
+                .iter()
+                .any(|step| step.name == run.name && matches!(step.action(), StepAction::Change(..)))
+        };
+        let of_processes = outcome.steps.iter().filter(changes_processes).map(|run| run.period.start);
+        outcome.faults.iter().map(|run| run.period.start).chain(of_processes).min()
     }
 
     /// Ends the time of the run and of its last step.

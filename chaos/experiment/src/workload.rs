@@ -123,7 +123,7 @@ impl Workload {
 
         match (action, self.registers.perform(client, key, action).await) {
             (Action::Cas { .. }, Answer::Fail(_)) => None,
-            (_, answer) => Some(answer.into_result().map(|_| self.registers.count_success(action))),
+            (_, answer) => Some(answer.into_result().map(|_| self.registers.note_success(action))),
         }
     }
 
@@ -186,10 +186,11 @@ impl Workload {
         });
     }
 
-    /// Checks the operations on the registers. `zero`: the start of the run.
-    pub(crate) fn judge_registers(&self, zero: u64) -> RegisterVerdict {
+    /// Checks the operations on the registers. `zero`: the start of the run. `first_fault`: the time of the first fault or
+    /// process step.
+    pub(crate) fn judge_registers(&self, zero: u64, first_fault: Option<u64>) -> RegisterVerdict {
         let names: Vec<_> = self.clients.iter().map(|client| client.name.clone()).collect();
-        self.registers.judge(&self.probe.name, &names, zero)
+        self.registers.judge(&self.probe.name, &names, zero, first_fault)
     }
 
     /// Counts the restarts of the clients; `None` if there was none.

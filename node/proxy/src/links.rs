@@ -154,11 +154,11 @@ impl Link {
         let counting = async {
             session.connection.silent().await;
             self.partitions.on_outgoing_call();
-            pending().await
+            pending::<()>().await;
         };
         tokio::select! {
             biased;
-            never = counting => never,
+            () = counting => {}
             () = self.until_stranded(session, service, port, on_loss), if on_loss != LinkLoss::Wait => {}
         }
     }

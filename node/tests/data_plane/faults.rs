@@ -270,6 +270,34 @@ async fn abort_with_a_client_error_counts_as_a_failure_of_the_service() {
 }
 
 #[tokio::test]
+async fn stop_all_fails_while_a_fault_runs_that_the_key_may_not_stop() {
+    let (mesh, [a, _b]) = two_zones("auto").await;
+    let key = mesh.path("oncall.key").display().to_string();
+    a.starling(&format!("admin key {key}")).await.succeeds();
+    mesh.signed(&a, &format!("admin add oncall {key}.pub --role editor --namespace default")).await.succeeds();
+    mesh.signed(&a, "chaos latency zone=a --by 1ms --for 5m --detach").await.succeeds();
+
+    a.starling(&format!("chaos stop --all --key {key}"))
+        .await
+        .fails(5, "this key may not stop latency, which still runs");
+    assert_eq!(a.metric("starling_faults_running", &[]), 1);
+}
+
+#[tokio::test]
+async fn why_names_the_host_of_a_service_behind_a_partition() {
+    let mesh = TestMesh::new();
+    let far = Backend::echo_body().await;
+    let _b = mesh.node("b-1").offers("far", far.address).start();
+    let a = mesh.node("a-1").start();
+    a.wait_for_endpoints("far", 1).await;
+    mesh.signed(&a, "chaos partition nodes=b-1 --for 5m --force --detach").await.succeeds();
+
+    let names_host = async { while !a.starling("why far").await.stderr.contains("down or behind a partition: b-1") {} };
+    wait_for("the host is named", names_host).await;
+    a.starling("why fat").await.fails(4, "no node offers");
+}
+
+#[tokio::test]
 async fn stop_all_ends_a_fault_that_only_the_other_side_had() {
     let (mesh, [a, b]) = two_zones("auto").await;
     mesh.signed(&a, "chaos partition zone=a zone=b --for 5m --force --detach").await.succeeds();

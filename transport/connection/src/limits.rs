@@ -90,10 +90,9 @@ impl Limits {
     /// this node.
     pub(crate) fn remote_stream_counts(&self, alpn: Alpn, accepted: bool) -> (u32, u32) {
         match (alpn, accepted) {
-            (Alpn::Data, true) | (Alpn::Reverse, false) => (self.streams, NOTICE_STREAMS),
+            (Alpn::Data, true) | (Alpn::Reverse, false) | (Alpn::Link, _) => (self.streams, NOTICE_STREAMS),
             // The credit for one stream shows the dialer that its certificate was accepted.
             (Alpn::Reverse, true) => (1, NOTICE_STREAMS),
-            (Alpn::Link, _) => (self.streams, NOTICE_STREAMS),
             (Alpn::Data, false) => (0, NOTICE_STREAMS),
             (Alpn::Enroll, false) => (0, 0),
             (Alpn::Control, _) => (CONTROL_STREAMS, CONTROL_STREAMS),

@@ -227,7 +227,7 @@ impl<'o> History<'o> {
     /// Adds the writer of each value that an operation saw, and the proof that an unknown operation took effect.
     fn with_connections(&self, operations: &BTreeSet<usize>) -> BTreeSet<usize> {
         let mut all = BTreeSet::new();
-        let mut pending = Vec::from_iter(operations.iter().copied());
+        let mut pending: Vec<_> = operations.iter().copied().collect();
         while let Some(index) = pending.pop() {
             if all.insert(index) && self.operations[index].outcome != Outcome::Fail {
                 pending.extend(self.operations[index].action.seen().and_then(|value| self.writers.get(&value)));

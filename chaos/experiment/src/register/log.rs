@@ -33,9 +33,9 @@ struct State {
     issued: HashSet<(usize, u64)>,
     /// By host and key: the issued value that the host saw last.
     last_seen: HashMap<(Option<String>, usize), u64>,
-    /// Successful operations of the steps.
-    reads: usize,
-    writes: usize,
+    /// The ends of the last successful operations of the steps, in Unix milliseconds.
+    last_read: Option<u64>,
+    last_write: Option<u64>,
     /// The result of the final reads; `None` if the run ended before them.
     final_reads: Option<Result<(), String>>,
 }
@@ -121,13 +121,13 @@ impl RegisterLog {
         answer
     }
 
-    /// Counts a successful operation of the steps.
-    pub(crate) fn count_success(&self, action: Action) {
+    /// Notes a successful operation of the steps.
+    pub(crate) fn note_success(&self, action: Action) {
         let mut state = self.state.lock();
         if action.is_read() {
-            state.reads += 1;
+            state.last_read = Some(clock::now_millis());
         } else {
-            state.writes += 1;
+            state.last_write = Some(clock::now_millis());
         }
     }
 
@@ -136,8 +136,15 @@ impl RegisterLog {
         self.state.lock().final_reads = Some(result);
     }
 
-    /// Checks all that is recorded. `clients`: the name of each client. `zero`: the start of the run.
-    pub(crate) fn judge(&self, probe: &str, clients: &[String], zero: u64) -> RegisterVerdict {
+    /// Checks all that is recorded. `clients`: the name of each client. `zero`: the start of the run. `first_fault`: the
+    /// time of the first fault or process step.
+    pub(crate) fn judge(
+        &self,
+        probe: &str,
+        clients: &[String],
+        zero: u64,
+        first_fault: Option<u64>,
+    ) -> RegisterVerdict {
         let state = self.state.lock();
         let histories: Vec<_> = (0..KEYS)
             .map(|key| KeyHistory {
@@ -153,7 +160,7 @@ impl RegisterLog {
         let mut anomalies: Vec<_> = histories.iter().filter_map(anomaly_of).collect();
         anomalies.sort_by(|a, b| a.seconds().total_cmp(&b.seconds()));
 
-        let check = match (anomalies.first(), state.doubt()) {
+        let check = match (anomalies.first(), state.doubt(first_fault)) {
             (Some(anomaly), _) => {
                 let at =
                     zero + starling_proto::duration::whole_millis(Duration::from_secs_f64(anomaly.seconds().max(0.0)));
@@ -182,15 +189,32 @@ impl RegisterLog {
 
 impl State {
     /// The reason why a history without an anomaly proves nothing.
-    fn doubt(&self) -> Option<&str> {
+    fn doubt(&self, first_fault: Option<u64>) -> Option<String> {
         match &self.final_reads {
-            None => Some("the run ended before the final reads"),
-            Some(Err(cause)) => Some(cause),
-            Some(Ok(())) if self.writes == 0 => {
-                Some("no write was acknowledged during the steps, so nothing was tested")
-            }
-            Some(Ok(())) if self.reads == 0 => Some("no read succeeded during the steps, so nothing was tested"),
-            Some(Ok(())) => None,
+            None => return Some("the run ended before the final reads".to_owned()),
+            Some(Err(cause)) => return Some(cause.clone()),
+            Some(Ok(())) => {}
         }
+
+        let is_missing = |last: Option<u64>| last.is_none() || last < first_fault;
+        let period = if first_fault.is_some() { "in the steps from the first fault on" } else { "during the steps" };
+        if is_missing(self.last_write) {
+            return Some(format!("no write was acknowledged {period}, so nothing was tested"));
+        }
+        is_missing(self.last_read).then(|| format!("no read succeeded {period}, so nothing was tested"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operations_before_the_first_fault_prove_nothing() {
+        let state = State { last_read: Some(9), last_write: Some(5), final_reads: Some(Ok(())), ..State::default() };
+        assert_eq!([state.doubt(None), state.doubt(Some(4))], [None, None]);
+        assert!(
+            state.doubt(Some(6)).unwrap().starts_with("no write was acknowledged in the steps from the first fault on")
+        );
     }
 }

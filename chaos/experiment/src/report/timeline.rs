@@ -111,7 +111,9 @@ impl<'o> Timeline<'o> {
             .take(MAX_MARKS)
             .try_for_each(|fault| self.span(f, "shade", &fault.period, "", ""))?;
         plot(f)?;
-        if let Some(problem) = self.outcome.first_problem().filter(|_| !self.is_zoomed) {
+        if !self.is_zoomed
+            && let Some(problem) = self.outcome.first_problem()
+        {
             self.span(f, "broken", &(problem.at..problem.at), "", &problem.name)?;
         }
         writeln!(f, "</div></div>")

@@ -169,8 +169,10 @@ impl Scenario {
     pub fn excess_operations(&self, hosts: Option<&Layout>) -> Vec<Finding> {
         let mut problems = Vec::new();
         for (index, probe) in self.probes.iter().enumerate().filter(|(_, probe)| probe.client.is_some()) {
-            let senders =
-                hosts.filter(|_| probe.filter().is_given()).map_or(1, |hosts| hosts.select(probe.filter()).len());
+            let senders = match hosts {
+                Some(hosts) if probe.filter().is_given() => hosts.select(probe.filter()).len(),
+                _ => 1,
+            };
             let planned = self.planned_time().div_duration_f64(probe.interval()) * (senders * CLIENTS_PER_HOST) as f64;
 
             if planned > MAX_OPERATIONS as f64 {

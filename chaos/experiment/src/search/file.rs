@@ -147,6 +147,13 @@ impl SearchFile {
 
     /// Refuses a file that is a valid scenario, but whose rounds would not be.
     fn check_rounds(&self, layout: &Layout) -> Result<(), Vec<Finding>> {
+        if self.base.probes.is_empty() && self.base.expect.is_empty() {
+            return Err(vec![Finding::error_at(
+                "probes",
+                "a search needs a probe or an expectation, or it checks nothing",
+                "",
+            )]);
+        }
         if let Some(index) = self.base.probes.iter().position(|probe| probe.writes() && !probe.during.is_empty()) {
             let cause = "in a search, a probe that writes runs during the random faults";
             return Err(vec![Finding::error_at(format!("probes[{index}].during"), cause, "remove the key")]);

@@ -13,6 +13,9 @@ pub struct RoundResult {
     steps: Vec<ReportedStep>,
     /// The violations of linearizability.
     pub anomalies: Vec<Anomaly>,
+    /// The circumstances that limit the meaning of the verdict.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// A check of a [`RoundResult`].
@@ -56,6 +59,15 @@ impl RoundResult {
         [CheckResult::Failed, CheckResult::Error, CheckResult::Inconclusive].into_iter().find_map(first)
     }
 
+    /// The name and the measured value of each passed check, except those of the faults.
+    pub fn passed(&self) -> Vec<String> {
+        let passed = self.checks.iter().filter(|check| check.result() == CheckResult::Passed && check.fault.is_none());
+        passed
+            .filter(|check| !check.detail.is_empty())
+            .map(|check| format!("{}: {}", check.name, check.detail))
+            .collect()
+    }
+
     /// Whether the check with this name has failed.
     pub fn has_failed(&self, name: &str) -> bool {
         self.checks.iter().any(|check| check.name == name && check.result() == CheckResult::Failed)
@@ -64,7 +76,7 @@ impl RoundResult {
     /// The number of the last episode that began before a check failed; 0 if there is none.
     pub fn episode_before(&self, check: &ReportedCheck) -> usize {
         let earlier = self.steps.iter().filter(|step| check.seconds.is_none_or(|failure| step.seconds <= failure));
-        let numbers = earlier.filter_map(|step| step.name.trim_end_matches('_').rsplit_once('_')?.1.parse().ok());
-        numbers.last().unwrap_or(0)
+        let mut numbers = earlier.filter_map(|step| step.name.trim_end_matches('_').rsplit_once('_')?.1.parse().ok());
+        numbers.next_back().unwrap_or(0)
     }
 }

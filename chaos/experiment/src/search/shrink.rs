@@ -71,9 +71,9 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Candidates with the same identity share their tries. All that remove every fault are one, whatever their time.
-    fn identity(&self) -> Option<Schedule> {
-        let removes_all_faults = self.schedule.episodes.is_empty() && self.required_failures == 1;
+    /// Candidates with the same identity share their tries. All that remove every fault of `best` are one, whatever their time.
+    fn identity(&self, best: &Schedule) -> Option<Schedule> {
+        let removes_all_faults = self.schedule.episodes.is_empty() && !best.episodes.is_empty();
         (!removes_all_faults).then(|| self.schedule.clone())
     }
 }
@@ -93,9 +93,9 @@ pub async fn shrink<R: Replayer>(
 
     // Each pass takes the first of the candidates that have had the fewest runs.
     while let Some(candidate) = (candidates(&best.schedule, suspect).into_iter())
-        .min_by_key(|candidate| tries.get(&candidate.identity()).copied().unwrap_or(0))
+        .min_by_key(|candidate| tries.get(&candidate.identity(&best.schedule)).copied().unwrap_or(0))
     {
-        let count = tries.entry(candidate.identity()).or_default();
+        let count = tries.entry(candidate.identity(&best.schedule)).or_default();
         if *count == MAX_TRIES || replayer.elapsed() >= budget / 3 * 2 {
             best.is_out_of_time = *count == 0;
             break;
@@ -124,8 +124,10 @@ pub async fn shrink<R: Replayer>(
         }
 
         // A schedule that never fails again was accepted by luck.
-        let was_lucky = best.failures == 0 && best.replays > 0;
-        let Some(previous) = earlier.pop_if(|_| was_lucky) else { return best };
+        if best.failures > 0 || best.replays == 0 {
+            return best;
+        }
+        let Some(previous) = earlier.pop() else { return best };
         replayer.accept(&previous.evidence);
         best = Shrunk { is_out_of_time: best.is_out_of_time, ..previous };
     }
@@ -153,7 +155,8 @@ pub(super) fn candidates(schedule: &Schedule, suspect: usize) -> Vec<Candidate> 
     };
 
     // Some stores need no fault. The time of the replaced episodes gives them the same chance to fail.
-    let mut fewer = vec![Schedule { lead_in: schedule.time(), episodes: Vec::new() }];
+    let calm = Schedule { lead_in: schedule.time(), episodes: Vec::new() };
+    let mut fewer = Vec::new();
 
     let (before, after): (Vec<_>, Vec<_>) = episodes.iter().partition(|episode| episode.number <= suspect);
     fewer.extend(before.into_iter().rev().chain(after).map(|episode| with(vec![episode.clone()])));
@@ -180,10 +183,13 @@ pub(super) fn candidates(schedule: &Schedule, suspect: usize) -> Vec<Candidate> 
         faster.push(Schedule { lead_in: halved(*lead_in), episodes: Vec::new() });
     }
 
-    // With a single failure for shorter times, shrinking would drift toward schedules that rarely fail.
-    let fewer = fewer.into_iter().map(|schedule| Candidate { schedule, required_failures: 1 });
+    // With a single failure for shorter times, shrinking would drift toward schedules that rarely fail. A single lucky
+    // failure without faults would end the search for the episode that fails reliably.
+    let calm = Candidate { schedule: calm, required_failures: 2 };
+    let fewer = fewer.into_iter().filter(|schedule| !schedule.episodes.is_empty());
+    let fewer = fewer.map(|schedule| Candidate { schedule, required_failures: 1 });
     let faster = faster.into_iter().map(|schedule| Candidate { schedule, required_failures: 2 });
-    fewer.chain(faster).filter(|candidate| candidate.schedule != *schedule).collect()
+    [calm].into_iter().chain(fewer).chain(faster).filter(|candidate| candidate.schedule != *schedule).collect()
 }
 
 /// Half of a time in whole seconds, down to the minimum time of a fault.

@@ -112,6 +112,7 @@ fn invalid_options_are_refused_with_key_and_cause() {
         assert!(error.starts_with(expected), "{error}");
     }
 
+    assert_eq!(SearchFile::read(&json!({}), "", &layout(3)).unwrap_err()[0].place, "probes");
     let refusal = Scenario::read(&file_with(&json!({})), "").unwrap_err();
     assert!(refusal[0].hint.contains("starling chaos search"));
 }
@@ -221,6 +222,14 @@ fn candidate_that_failed_by_luck_gives_way_to_the_previous_one() {
         *schedule == partitions() || (numbers(schedule) == [3] && std::mem::take(&mut is_lucky))
     });
     assert_eq!((shrunk.schedule, shrunk.failures), (partitions(), 5));
+}
+
+#[test]
+fn one_lucky_failure_without_faults_does_not_hide_the_reliable_episode() {
+    let mut is_lucky = true;
+    let (shrunk, _) =
+        simulate(BUDGET, usize::MAX, |schedule, _| std::mem::take(&mut is_lucky) || numbers(schedule).contains(&3));
+    assert_eq!(numbers(&shrunk.schedule), [3]);
 }
 
 #[test]

@@ -148,7 +148,9 @@ pub(super) async fn run_on_fresh_hosts(
         out.map(|out| write_evidence(out, &outcome)).transpose()?;
     }
 
-    if let (Some(out), false) = (out, matches!(run.status, Ok(0))) {
+    if let Some(out) = out
+        && !matches!(run.status, Ok(0))
+    {
         run.save_hosts(out).await;
     }
 

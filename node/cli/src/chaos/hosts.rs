@@ -116,7 +116,9 @@ pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), F
         }
     };
 
-    if let (Some(directory), false) = (&arguments.logs, matches!(result, Ok(0))) {
+    if let Some(directory) = &arguments.logs
+        && !matches!(result, Ok(0))
+    {
         save_evidence(&keeper.hosts, directory).await;
     } else if let Err(failure) = copy_logs(&keeper.hosts, arguments.logs.as_deref()) {
         output::report_multiline(&Finding::warning(failure.message()));

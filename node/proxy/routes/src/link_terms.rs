@@ -6,7 +6,7 @@ use starling_documents::{LinkDenial, MeshLink};
 use starling_proto::{ServiceName, node_list};
 
 use crate::authorizer::Gap;
-use crate::table::RouteTable;
+use crate::table::{RouteTable, ServiceRoutes};
 
 /// Finds the link that an import or a foreign caller comes from. Also returns the name that `local` has in the other mesh.
 #[must_use]
@@ -125,7 +125,7 @@ impl LinkTerms {
 
     /// Routes skip imports for a foreign caller.
     fn imported_backends<'r>(&self, routes: &'r RouteTable, (caller, to): CallEnds<'_>) -> BTreeSet<&'r ServiceName> {
-        let rules = routes.service(to).into_iter().flat_map(|routes| routes.rules());
+        let rules = routes.service(to).into_iter().flat_map(ServiceRoutes::rules);
         let backends = rules.flat_map(|(_, _, rule)| &rule.backends);
         backends
             .filter(|backend| (backend.weight > 0 || backend.is_standby) && backend.is_for(caller))

@@ -7,7 +7,7 @@ use tokio::io::AsyncWriteExt;
 use super::site::{IMPORT, Site, linked};
 use crate::data_plane::backend::read_head;
 use crate::data_plane::client::{expect, expect_head, expect_reset, read_rest, send_bytes};
-use crate::data_plane::nodes::{TestMesh, TestNode, eventually, wait_for};
+use crate::data_plane::nodes::{ParkedNode, TestMesh, TestNode, eventually, wait_for};
 use crate::data_plane::restarts::{Server, assert_reset, assert_works, check_random_restarts, count, fill, restart};
 use crate::data_plane::tcp::{receive_pattern, reset};
 
@@ -104,7 +104,7 @@ async fn removed_export_ends_a_resumed_connection_and_a_paused_one() {
         assert_works(&mut ends).await;
         let parked = if is_paused { Some(east.gateways.remove(0).park().await) } else { None };
         west.link("east", &east, "exports: [{ service: orders, from: [cart] }]").await;
-        let _gateway = parked.map(|gateway| gateway.resume());
+        let _gateway = parked.map(ParkedNode::resume);
 
         assert_reset(ends).await;
     }

@@ -70,7 +70,7 @@ fn table_has_the_calls_of_the_other_side_of_a_partition() {
     let report = mesh.net().directory().join("report.html");
     let mut command = start_chaos(
         &mesh,
-        &format!("partition --nodes node-1 --for 12s --after 1s -o json --report {}", report.display()),
+        &format!("partition --nodes node-1 --force --for 12s --after 1s -o json --report {}", report.display()),
     );
     assert!(command.wait(Duration::from_mins(2)).success(), "{}", command.log());
     let log = command.log();
@@ -141,7 +141,7 @@ fn partition_cuts_an_open_stream_and_ends_although_its_command_was_killed() {
     let listener = mesh.host(0).python(LISTENER, &[]);
     wait_until(WAIT_TIMEOUT, "the stream is open", || listener.log().contains("open"));
     assert!(!listener.log().contains("silent"));
-    let mut command = start_chaos(&mesh, "partition --nodes node-0 --for 10s");
+    let mut command = start_chaos(&mesh, "partition --nodes node-0 --for 10s --force");
     wait_until(WAIT_TIMEOUT, "both have the fault", || (0..2).all(|number| running_faults(&mesh, number) == Some(1)));
     command.kill9();
     wait_until(WAIT_TIMEOUT, "the stream is silent", || listener.log().contains("silent"));

@@ -80,7 +80,7 @@ impl Rounds {
                 self.stop = Some(without_result(&run, &directory));
                 break;
             };
-            summary.add_round(number, &schedule, problem, &result.anomalies)?;
+            summary.add_round(number, &schedule, result)?;
 
             match problem {
                 Some(check) if has_failed => {
@@ -152,13 +152,12 @@ async fn show_progress(label: &str, schedule: &Schedule) {
 
 /// The error of a run that was refused, or whose hosts did not start.
 fn without_result(run: &FinishedRun, directory: &Path) -> Failure {
-    let message = match &run.status {
-        Err(failure) => failure.message().to_owned(),
-        Ok(_) => {
-            let log = fs::read_to_string(directory.join(LOG_FILE)).unwrap_or_default();
-            let error = log.rfind("error: ").map_or("it has ended without a result", |start| log[start..].trim_end());
-            format!("the round was not carried out: {}", error.trim_start_matches("error: "))
-        }
+    let message = if let Err(failure) = &run.status {
+        failure.message().to_owned()
+    } else {
+        let log = fs::read_to_string(directory.join(LOG_FILE)).unwrap_or_default();
+        let error = log.rfind("error: ").map_or("it has ended without a result", |start| log[start..].trim_end());
+        format!("the round was not carried out: {}", error.trim_start_matches("error: "))
     };
     Failure::new(exit_of(run), message, format!("see {}", directory.display()))
 }
@@ -200,11 +199,11 @@ impl Shrinker<'_> {
             return Ok(Replay::Stopped);
         }
 
-        let verdict = match result.as_ref().map(|result| result.problem(schedule)) {
-            _ if has_failed => "failed".to_owned(),
-            Some(None) => "passed".to_owned(),
-            Some(Some(other)) => format!("not reproduced; {}: {}", other.result().as_str(), other.name),
-            None => "not carried out".to_owned(),
+        let verdict = match (has_failed, result.as_ref().map(|result| result.problem(schedule))) {
+            (true, _) => "failed".to_owned(),
+            (false, Some(None)) => "passed".to_owned(),
+            (false, Some(Some(other))) => format!("not reproduced; {}: {}", other.result().as_str(), other.name),
+            (false, None) => "not carried out".to_owned(),
         };
         self.summary.say(&format!("{label}  {schedule}  {verdict}"));
         Ok(if has_failed { Replay::Reproduced(directory) } else { Replay::NotReproduced })

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use serde::Serialize;
-use starling_experiment::{Anomaly, Check, CheckResult, ReportedCheck, RunOutcome, Schedule, junit};
-use starling_proto::clock;
+use starling_experiment::{Anomaly, Check, CheckResult, ReportedCheck, RoundResult, RunOutcome, Schedule, junit};
+use starling_proto::{Finding, clock};
 
 use crate::chaos::reports::{UNFINISHED, write_file};
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, counted, print_document, sanitize, write_stdout};
+use crate::output::{self, Format, counted, print_document, sanitize, write_stdout};
 
 const SUMMARY_FILE: &str = "summary.json";
 /// Width of the column with the kinds of faults. Longer lists shift the verdict.
@@ -48,6 +48,9 @@ struct Round {
     /// The check that has not passed.
     check: Option<String>,
     detail: Option<String>,
+    /// The other checks, with their measured values.
+    passed: Vec<String>,
+    warnings: Vec<String>,
     seconds: u64,
     #[serde(skip)]
     verdict: CheckResult,
@@ -124,13 +127,8 @@ impl Summary {
         }
     }
 
-    pub(super) fn add_round(
-        &mut self,
-        number: u64,
-        schedule: &Schedule,
-        problem: Option<&ReportedCheck>,
-        anomalies: &[Anomaly],
-    ) -> Result<(), Failure> {
+    pub(super) fn add_round(&mut self, number: u64, schedule: &Schedule, result: &RoundResult) -> Result<(), Failure> {
+        let problem = result.problem(schedule);
         let verdict = problem.map_or(CheckResult::Passed, ReportedCheck::result);
         let round = Round {
             number,
@@ -138,12 +136,14 @@ impl Summary {
             result: verdict.as_str(),
             check: problem.map(|check| check.name.clone()),
             detail: problem.map(|check| check.detail.clone()),
+            passed: result.passed(),
+            warnings: result.warnings.clone(),
             seconds: std::mem::replace(&mut self.destination.round_start, Instant::now()).elapsed().as_secs(),
             verdict,
         };
 
         // The first anomaly says more than the detail of its check.
-        let cause = match (problem, anomalies.first()) {
+        let cause = match (problem, result.anomalies.first()) {
             (None, _) => String::new(),
             (Some(check), None) => format!(": {}\n{}", check.name, check.detail),
             (Some(check), Some(anomaly)) if check.detail.starts_with(&anomaly.title()) => {
@@ -152,9 +152,12 @@ impl Summary {
             (Some(check), Some(anomaly)) => format!(": {}\n{}\n{anomaly}", check.name, check.detail),
         };
         self.say(&format!("round {number}  {:KINDS_WIDTH$}  {}{cause}", schedule.kinds(), round.result));
+        for warning in &result.warnings {
+            output::report(&Finding::warning(format!("round {number}: {warning}")));
+        }
 
         self.rounds.push(round);
-        self.anomalies = anomalies.to_vec();
+        self.anomalies.clone_from(&result.anomalies);
         self.save()
     }
 

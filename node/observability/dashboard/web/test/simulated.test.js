@@ -69,6 +69,21 @@ test('service names the instance and port of an endpoint, and shows a standby wi
   assert.equal(await page.locator('.lane i:not(.before)').count(), 0);
 });
 
+test('a running experiment has one banner, and the chart says how many hosts it covers', async (t) => {
+  const { context, open } = await profileFor(t);
+  const data = await (await fetch(`${medium}v1/mesh?view=services`)).json();
+  const faults = [{ name: 'partition', effect: 'partition between zone=<b>east and zone=west', until: data.mesh.now + 210 }];
+  const missing = ['d', 'e'].map((node) => ({ node, reason: 'it is down' }));
+  Object.assign(data.mesh, { faults, members: 5, missing });
+  await context.route((url) => url.pathname === '/v1/mesh', (route) => route.fulfill({ json: data }));
+
+  const page = await open(`${medium}#/services`);
+  const banner = await page.locator('.experiment').innerText();
+  assert.match(banner, /zone=<b>east.*3:30 left.*3 of 5\shosts visible\s+starling chaos stop partition/);
+  assert.match(await page.locator('.time .label').innerText(), /^3 of 5\shosts/);
+  await assertAccessible(page);
+});
+
 test('service shows who uses how much of its quotas', async (t) => {
   await visit(await (await profileFor(t)).open(medium), {
     'service/orders.shop': /Quotas.*<b>daily.*shop\/orders; resets in 7\sh.*jobs.*81\s%.*81,204.*web.*1(\.0)?\s%/,

@@ -36,7 +36,8 @@ fn clients_that_hang_exit_or_print_noise_do_not_convict_a_correct_store() {
                 .map(|check| probe(&format!("{flaw}-{check}"), &format!("python3 client.py {flaw}"), check)),
         );
     }
-    let is_restarted = "grep -q crash $CHAOS_HOST_DIR/client-exit-register-1.log && grep -q crash $CHAOS_HOST_DIR/client-exit-set-1.log";
+    let is_restarted =
+        r#"cd "$CHAOS_HOST_DIR"; grep -q crash client-exit-register-1.log; grep -q crash client-exit-set-1.log"#;
     probes.push(format!("{{ name: restarted, run: '{is_restarted}', when: never }}"));
 
     let result =
@@ -44,7 +45,7 @@ fn clients_that_hang_exit_or_print_noise_do_not_convict_a_correct_store() {
 
     assert!(result["warnings"].to_string().contains("clients of probe exit-register were restarted"), "{result}");
     assert!(!project.read("report.html").contains("<script"));
-    let log = project.chaos(&["exec", "cat $CHAOS_HOST_DIR/client-noise-register-2.log"]).stdout;
+    let log = project.chaos(&["exec", r#"cat "$CHAOS_HOST_DIR/client-noise-register-2.log""#]).stdout;
     assert!(log.contains("<script>1 ok 7"), "{log}");
 }
 

@@ -66,7 +66,11 @@ fn etcd_with_serializable_reads_is_convicted_with_evidence() {
 #[test]
 fn etcd_with_default_reads_is_acquitted_and_leaves_only_its_scenario() {
     let project = etcd_round("search.yaml", 0);
-    assert_eq!(summary(&project)["rounds"][0]["result"], "passed");
+    let round = &summary(&project)["rounds"][0];
+    assert!(
+        round["result"] == "passed" && round["passed"].to_string().contains("linearizable: no anomaly in"),
+        "{round}"
+    );
     assert_eq!(fs::read_dir(project.files.path().join("out/round-1")).unwrap().count(), 1);
 }
 
