@@ -44,6 +44,9 @@ const UNREACHABLE_FOR: Duration = Duration::from_secs(10);
 /// Time for which a joining host retries while the enrollers are busy, because many hosts join at once. An ephemeral host
 /// waits as long for its name.
 const BUSY_FOR: Duration = Duration::from_mins(1);
+/// Time for which a new ephemeral host waits for its name. If most members vanish at once, the partition guard alone
+/// delays their being declared down by a minute.
+const NAME_IN_USE_FOR: Duration = Duration::from_mins(3);
 /// Time between two attempts. Doubles up to the maximum, with jitter.
 const RETRY_DELAY: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_secs(5);
 const NO_MESH: &str = "the identity names no Mesh document, so the mesh had no enroller when it was made; copy the file \
@@ -512,7 +515,8 @@ impl EnrollError {
     /// How long after the first attempt this error is still retried. Zero for a permanent error.
     const fn lasts_for(&self) -> Duration {
         match self {
-            Self::Busy(_) | Self::NameInUse(_) => BUSY_FOR,
+            Self::Busy(_) => BUSY_FOR,
+            Self::NameInUse(_) => NAME_IN_USE_FOR,
             Self::Unreachable(_) | Self::NoEnroller | Self::Outdated => UNREACHABLE_FOR,
             _ => Duration::ZERO,
         }
