@@ -2,7 +2,7 @@
 
 import sys
 
-import redis
+import redis  # type: ignore[import-not-found]
 
 COMPARE_AND_SET = "return redis.call('get', KEYS[1]) == ARGV[1] and redis.call('set', KEYS[1], ARGV[2])"
 

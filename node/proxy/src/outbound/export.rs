@@ -81,7 +81,7 @@ async fn admit_and_serve(
         tracing::debug!(link = %link.terms.borrow().own.name, %failure, "a call of a linked mesh is refused");
     };
     if state.outside_drain.is_closing() {
-        return Err(stopping()).inspect_err(refuse);
+        return Err(tunnel::stopping()).inspect_err(refuse);
     }
 
     // The terms are applied to the head that opened the tunnel, whatever the other mesh sends now.
@@ -108,10 +108,6 @@ async fn admit_and_serve(
         () = link.denied(|terms| terms.admit_export(source.as_ref(), &to.service)) => Ok(()),
         served = serving => served,
     }
-}
-
-fn stopping() -> Failure {
-    Failure::new(ErrorCode::Draining, "this node stops")
 }
 
 fn admit(context: &Context, terms: &Terms, head: &Head<v1::StreamHeader>) -> Result<Admitted, Failure> {
