@@ -173,13 +173,16 @@ async fn unknown_service_exits_with_4() {
 #[tokio::test]
 async fn check_lists_failures_and_exits_with_1() {
     let admin = TestServer::start();
-    assert_eq!(admin.stdout(&["check"]).await, "ok       loop   turns\nok       ready  yes\n");
+    assert_eq!(
+        admin.stdout(&["check"]).await,
+        "ok       loop   turns\nok       ready  yes\nok       mesh   no member reports a problem with calls\n"
+    );
     admin.node.unready.store(true, Ordering::Relaxed);
     let output = admin.cli(&["check"]).await;
     assert_eq!(code_and_stderr(&output), (Some(1), "error: 1 check failed\n".to_owned()));
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(
-        stdout.ends_with("failed   ready  no seed has answered yet\n                hint: is one of them up?\n"),
+        stdout.contains("failed   ready  no seed has answered yet\n                hint: is one of them up?\n"),
         "{stdout}"
     );
     let json: serde_json::Value = serde_json::from_slice(&admin.cli(&["check", "-o", "json"]).await.stdout).unwrap();

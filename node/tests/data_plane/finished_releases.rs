@@ -78,7 +78,8 @@ async fn loser_serves_once_it_runs_alone_and_no_request_fails() {
     assert!(check(&web).await.contains("is demoted, but serves"));
 
     mesh.signed(&web, "split orders v1=100% --finish").await.succeeds();
-    assert!(!check(&web).await.contains("is demoted"));
+    // The line with the mesh's headline is up to two seconds old.
+    wait_for("no warning is left", async { while check(&web).await.contains("is demoted") {} }).await;
 }
 
 #[tokio::test]

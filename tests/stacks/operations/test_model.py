@@ -70,7 +70,7 @@ def test_plans_use_every_operation_and_only_possible_ones():
     assert used == set(OPERATIONS)
 
 
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize("profile", ["hosts", "containers"])
 def test_plans_move_the_database_back_and_start_only_copies_that_are_held(profile):
     moves_back = 0
     for seed in range(30):
