@@ -47,6 +47,8 @@ pub(crate) struct Departures {
     reports: TokenBucket,
     /// When to forget each ephemeral member that is not up.
     ephemeral: BTreeMap<NodeId, Instant>,
+    /// For each ephemeral member, the last node that was refused for having its name.
+    successors: BTreeMap<NodeId, MemberIdentity>,
     /// Members removed with `force-leave --prune`, with the time.
     pruned: BTreeMap<NodeId, (MemberIdentity, Instant)>,
 }
@@ -113,6 +115,9 @@ impl Departures {
             self.ephemeral.remove(&node);
         } else if let Some(time) = cx.admission.get(node).and_then(|peer| peer.verified.forget_after) {
             self.ephemeral.entry(node).or_insert(cx.now + time.min(cx.timings.forget_after));
+            if let Some(successor) = self.successors.remove(&node) {
+                cx.dial(&successor);
+            }
         }
 
         if state == State::Down {
@@ -125,12 +130,21 @@ impl Departures {
         self.query_at.get_or_insert(cx.now + QUERY_DELAY);
     }
 
+    /// A node was refused because `holder` has its name. Members notice the end of an ephemeral holder at different times, and the
+    /// node may stop asking before this one does. It is therefore dialed once the name is free.
+    pub(crate) fn on_name_taken(&mut self, cx: &Context, holder: NodeId, refused: MemberIdentity) {
+        if cx.admission.get(holder).is_some_and(|peer| peer.verified.forget_after.is_some()) {
+            self.successors.insert(holder, refused);
+        }
+    }
+
     pub(crate) fn on_admitted(&mut self, node: NodeId) {
         self.pruned.remove(&node);
     }
 
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.ephemeral.remove(&node);
+        self.successors.remove(&node);
         self.reconnects.remove(node);
     }
 

@@ -281,7 +281,11 @@ impl Engine {
         }
 
         self.check_key(&identity, &peer.spiffe)?;
-        self.cx.check_capacity(identity.node_id, &peer.spiffe, 0)?;
+        let capacity = self.cx.check_capacity(identity.node_id, &peer.spiffe, 0);
+        if let Err(Refusal::NameTaken { holder, .. }) = capacity {
+            self.departures.on_name_taken(&self.cx, holder, identity);
+        }
+        capacity?;
         older_members::check_join(&self.cx, &self.stored_members, identity.node_id, state)?;
         Ok((proof, identity, incarnation))
     }

@@ -80,6 +80,19 @@ fn forgotten_members_that_were_only_cut_off_return_with_their_services() {
 }
 
 #[test]
+fn successor_that_came_too_early_is_admitted_once_the_name_is_free() {
+    let mut world = World::mesh(4, PERMANENT);
+    let old = join(&mut world, "ephemeral");
+    let new = world.add("ephemeral");
+    world.dial(new, 0);
+    world.run_for(secs(1));
+    assert_eq!(world.sees(0, new), None);
+
+    world.kill(old);
+    world.expect_within(secs(20), |world| (0..PERMANENT).all(|n| world.sees(n, new) == Some(State::Alive)));
+}
+
+#[test]
 fn member_that_was_cut_off_stays_out_while_its_name_is_in_use_again() {
     let mut world = World::mesh(3, PERMANENT);
     let old = join(&mut world, "ephemeral");
