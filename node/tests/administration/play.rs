@@ -230,6 +230,10 @@ impl World {
         let may = self.expected[side].may(by, Right::Operate) || self.expected[side].is_true(Fact::Revoked(target));
         let signer = self.signer(side, by);
         let output = self.change(at, &format!("revoke {name} {signer}"), "")?;
+        // An agent is not trusted to pass on its own revocation.
+        if at == target && self.out.is_none() {
+            return as_expected(false, &output).map(drop);
+        }
         // A host that joined on the other side of a partition is not known here.
         if !output.ok
             && output.stderr.contains("no host of the mesh knows")

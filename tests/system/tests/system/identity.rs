@@ -358,7 +358,7 @@ fn node_returns_long_after_its_certificate_ended_and_a_revoked_one_does_not() {
     wait_until(WAIT_TIMEOUT, "the enroller is up", || mesh.members(0).len() == 1);
     let ca = mesh.ca();
     mesh.starling(0, &["ca", "rotate", "--dir", &ca]).expect_success("there is a new root");
-    mesh.starling(0, &["ca", "remove", "root", "--dir", &ca]).expect_success("the old root is gone");
+    mesh.starling(0, &["ca", "remove", "root", "--dir", &ca, "--force"]).expect_success("the old root is gone");
     mesh.start_agent(1);
     mesh.wait_until_converged(WAIT_TIMEOUT);
 
