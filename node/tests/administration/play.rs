@@ -231,7 +231,7 @@ impl World {
         let signer = self.signer(side, by);
         let output = self.change(at, &format!("revoke {name} {signer}"), "")?;
         // An agent is not trusted to pass on its own revocation.
-        if at == target && self.out.is_none() {
+        if at == target {
             return as_expected(false, &output).map(drop);
         }
         // A host that joined on the other side of a partition is not known here.

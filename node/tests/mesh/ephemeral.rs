@@ -28,7 +28,8 @@ fn hosts_that_come_and_go_leave_no_member_and_no_warning() {
         for (count, round) in sample(0..20).enumerate() {
             let mut host = owner.boot(&format!("vm-{slot}-{round}"), &format!("web-{slot}"), &token);
             let id = host.id();
-            wait_until(DEADLINE, "it is a member", || witness.node.json(&["members", &id])[0]["state"] == "alive");
+            // The witness's partition guard may keep the predecessor up for a minute longer than the enroller's.
+            wait_until(DEADLINE * 3, "it is a member", || witness.node.json(&["members", &id])[0]["state"] == "alive");
 
             if (slot + count).is_multiple_of(2) {
                 host.process.terminate();
