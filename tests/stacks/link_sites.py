@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import json
+import math
 import shutil
 import sys
 from pathlib import Path
@@ -18,18 +19,24 @@ GATEWAYS = ["gw-1", "gw-2"]
 PUBLIC_NAME = "gw.west.example"
 
 
+def start_line(host, round_trip, bits_per_second):
+    """Adds the two DEVICES to a host."""
+    program = f"from differential.link import Link, forward; forward(Link({round_trip}, 0, float('{bits_per_second}')))"
+    # A busy machine must not add latency.
+    host.start("wan", "nice", "-n", "-10", "env", f"PYTHONPATH={Path(__file__).parent}", sys.executable, "-Bc", program)
+    until("the line is ready", lambda: DEVICES[1] in host.run("ip", "link"))
+
+
 class Internet(Network):
     """Its switch runs the DNS server, and delays the packets of each site."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, round_trip=ROUND_TRIP, bits_per_second=math.inf):
         super().__init__(directory, "198.51.100")
+        self.line = (round_trip / 2, bits_per_second)
 
     def connect_router(self, router, address):
         near, far = DEVICES
-        program = f"from differential.link import Link, forward; forward(Link({ROUND_TRIP / 2}))"
-        # A busy machine must not add latency.
-        router.start("wan", "nice", "-n", "-10", "env", f"PYTHONPATH={Path(__file__).parent}", sys.executable, "-Bc", program)
-        until("the line is ready", lambda: far in router.run("ip", "link"))
+        start_line(router, *self.line)
 
         router.ip(f"link set {near} name wan", f"address add {address}/24 dev wan", "link set wan up", f"link set {far} netns {self.switch.pid}")
         self.switch.ip(f"link set {far} name {address}", f"link set {address} master lan up")

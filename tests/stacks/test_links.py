@@ -12,6 +12,7 @@ import signal
 import socket
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import link_programs
@@ -136,6 +137,19 @@ def assert_echoes(connection):
     connection.sendall(data)
     with connection.makefile("rb") as reader:
         assert reader.read(len(data)) == data
+
+
+def assert_echoes_much(connection):
+    """Enough for both directions to move to TCP."""
+    data = secrets.token_bytes(24 << 20)
+    with ThreadPoolExecutor() as pool, connection.makefile("rb") as reader:
+        pool.submit(connection.sendall, data)
+        assert reader.read(len(data)) == data
+
+
+def moved_streams(site):
+    metrics = "".join(gateway.run("curl", "--fail", "http://127.0.0.1:4191/metrics") for gateway in site.gateways)
+    return sum(int(line.split()[1]) for line in metrics.splitlines() if line.startswith("starling_tcp_handovers_total"))
 
 
 def take_over(host):
@@ -529,6 +543,26 @@ class TestFailures:
             wait_for_link(*direction)
             assert_echoes(connection)
 
+    def test_connection_that_has_moved_to_tcp_survives_a_cut_of_twenty_seconds(self, west, east):
+        before = moved_streams(west), moved_streams(east)
+        with echo_connection(east, west) as connection:
+            assert_echoes_much(connection)
+            assert (moved_streams(west), moved_streams(east)) == (before[0] + 1, before[1] + 1)
+
+            with east.cut():
+                connection.sendall(b"?")
+                connection.settimeout(20)
+                with pytest.raises(TimeoutError):
+                    connection.recv(1)
+
+            connection.settimeout(MAX_WAIT_SECONDS)
+            assert connection.recv(1) == b"?"
+            assert_echoes(connection)
+
+    def test_large_transfer_stays_on_quic_while_tcp_is_blocked(self, west, east):
+        with west.cut(match="meta l4proto tcp"), echo_connection(west, east) as connection:
+            assert_echoes_much(connection)
+
     def test_cut_of_twenty_seconds_fails_no_request(self, west, east):
         with Load(east.front, ORDERS) as outward, Load(west.front, "orders.shop-at-east") as inward:
             with east.cut():
@@ -659,7 +693,7 @@ class TestReleased:
                 for near, far in (south, west), (west, south):
                     with echo_connection(near, far) as connection, Load(near.front, f"orders.shop-at-{far.name}") as load:
                         load.run_for(3)
-                        assert_echoes(connection)
+                        assert_echoes_much(connection)
                     assert not load.failures()
 
     def test_mesh_without_links_has_no_more_sockets_than_the_release(self, tmp_path, released):

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use starling_connection::{Admission, Connection, Incoming, Listener, Place};
 use starling_proto::ErrorCode;
 
+use crate::bulk::Bulk;
 use crate::error::LinkError;
-use crate::handshake::{self, Control};
+use crate::handshake::{self, Control, Purpose};
 use crate::session;
 use crate::worker::Worker;
 
@@ -38,16 +39,18 @@ pub(crate) async fn serve(worker: &Arc<Worker>, listener: &mut Listener) {
     }
 }
 
-/// Runs the link handshake while it holds the slot `place`, and starts the session. `None` if the handshake does not
+/// Runs the link handshake while it holds the slot `place`, and starts what the connection is for. `None` if the handshake does not
 /// complete.
 async fn admit(worker: Arc<Worker>, connection: Connection, place: Place<IpAddr>) -> Option<()> {
     let first_stream = async { connection.accept().await.ok_or(LinkError::Closed) };
     let mut control = Control::new(place.run(handshake::limited(&connection, first_stream)).await?.ok()?);
-    let link = place.run(handshake::limited(&connection, control.respond(&worker.shared))).await?.ok()?;
+    let (link, purpose) = place.run(handshake::limited(&connection, control.respond(&worker.shared))).await?.ok()?;
     drop(place);
 
-    if !control.is_anonymous() {
-        session::start(&worker, &link, control, None);
+    match purpose {
+        Purpose::Session => session::start(&worker, &link, control, None),
+        Purpose::Bulk { session, is_own } => Bulk { worker, link, session }.start(connection, is_own),
+        Purpose::Documents => {}
     }
     Some(())
 }

@@ -55,10 +55,13 @@ impl Gateway {
             partners,
             limits: Limits {
                 mode: config.mesh.carriers,
-                outage_grace: config.mesh.outage_grace,
+                // The kernel doubles its retransmission interval, so TCP may need twice the length of an outage to recover. The
+                // connections of a lost peer still end with their session.
+                outage_grace: 2 * config.mesh.outage_grace,
                 handshakes: MAX_TLS_HANDSHAKES,
                 ..Limits::default()
             },
+            outage_grace: config.mesh.outage_grace,
             local: config.mesh.link_bind,
             changed: Notify::new(),
             is_drained: false.into(),

@@ -9,7 +9,8 @@
 //!   checks the same ◀─────────  documents
 //! ```
 //!
-//! A connection without certificates ends after the hellos, which then carry the `Mesh` documents.
+//! A connection without certificates ends after the hellos, which then carry the `Mesh` documents. So does a bulk connection, whose
+//! peer must be that of its session.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,6 +20,7 @@ use starling_connection::{Alpn, Connection, RecvHalf, SendHalf};
 use starling_documents::{Hash, MAX_EXCHANGE};
 use starling_proto::mesh::v1;
 use starling_proto::mesh::v1::link_message::Kind;
+use starling_proxy::links::Session;
 
 use crate::error::LinkError;
 use crate::partner::public_documents;
@@ -40,6 +42,17 @@ pub(crate) struct Control {
     pub(crate) chain: Vec<Bytes>,
 }
 
+/// What an accepted connection is for.
+pub(crate) enum Purpose {
+    Session,
+    /// The exchange of `Mesh` documents, which has ended.
+    Documents,
+    Bulk {
+        session: Arc<Session>,
+        is_own: bool,
+    },
+}
+
 impl Control {
     pub(crate) fn new((send, recv): (SendHalf, RecvHalf)) -> Self {
         Self { send, recv, chain: Vec::new() }
@@ -49,13 +62,13 @@ impl Control {
         self.recv.connection()
     }
 
-    pub(crate) fn is_anonymous(&self) -> bool {
+    fn is_anonymous(&self) -> bool {
         self.connection().alpn() == Alpn::Enroll
     }
 
     /// The dialer's side.
     pub(crate) async fn initiate(&mut self, shared: &Arc<Shared>, link: &Arc<ServedLink>) -> Result<(), LinkError> {
-        self.send_hello(shared, link).await?;
+        self.send.send_head(&self.hello(shared, link)).await?;
         let hello = self.recv.recv_head(MAX_HELLO).await?;
         self.check_hello(shared, link, hello).await?;
         if self.is_anonymous() {
@@ -66,8 +79,23 @@ impl Control {
         self.receive_trust(shared, link).await
     }
 
-    /// The listener's side. Returns the link that the dialer belongs to.
-    pub(crate) async fn respond(&mut self, shared: &Arc<Shared>) -> Result<Arc<ServedLink>, LinkError> {
+    /// The dialer's side of a bulk connection for `session`.
+    pub(crate) async fn attach(
+        &mut self,
+        shared: &Arc<Shared>,
+        link: &Arc<ServedLink>,
+        session: &Session,
+        is_own: bool,
+    ) -> Result<(), LinkError> {
+        let bulk_for = session.status.lock().session;
+        self.send.send_head(&v1::LinkHello { bulk_for, is_requested: !is_own, ..self.hello(shared, link) }).await?;
+        let hello = self.recv.recv_head(MAX_HELLO).await?;
+        self.check_hello(shared, link, hello).await?;
+        self.check_same_peer(link, session)
+    }
+
+    /// The listener's side. Also returns the link that the dialer belongs to.
+    pub(crate) async fn respond(&mut self, shared: &Arc<Shared>) -> Result<(Arc<ServedLink>, Purpose), LinkError> {
         let hello: v1::LinkHello = self.recv.recv_head(MAX_HELLO).await?;
         if !hello.wanted[..].try_into().is_ok_and(|wanted| shared.store().has_fingerprint(Hash(wanted))) {
             return Err(LinkError::WrongFingerprint);
@@ -81,22 +109,42 @@ impl Control {
             return Err(LinkError::Silent);
         }
 
+        let v1::LinkHello { bulk_for, is_requested, .. } = hello;
         self.check_hello(shared, &link, hello).await?;
-        self.send_hello(shared, &link).await?;
+        let session = (bulk_for != 0).then(|| self.session_for_bulk(&link, bulk_for)).transpose()?;
+
+        self.send.send_head(&self.hello(shared, &link)).await?;
+        if let Some(session) = session {
+            // Otherwise the stream would be reset, which could overtake the hello.
+            self.send.finish()?;
+            return Ok((link, Purpose::Bulk { session, is_own: is_requested }));
+        }
         if self.is_anonymous() {
             // The dialer closes the connection once it has the response.
             self.connection().closed().await;
-            return Ok(link);
+            return Ok((link, Purpose::Documents));
         }
 
         let received = self.receive_trust(shared, &link).await;
         received
             .inspect_err(|error| link.on_error(self.connection().peer().spiffe.node().to_owned(), error.clone()))?;
         self.send_trust(&link).await?;
-        Ok(link)
+        Ok((link, Purpose::Session))
     }
 
-    async fn send_hello(&mut self, shared: &Shared, link: &ServedLink) -> Result<(), LinkError> {
+    fn session_for_bulk(&self, link: &ServedLink, number: u64) -> Result<Arc<Session>, LinkError> {
+        let session = link.link.sessions.borrow().iter().find(|session| session.number == number).cloned();
+        let session = session.ok_or(LinkError::Closed)?;
+        self.check_same_peer(link, &session)?;
+        if link.has_room_for_bulk() { Ok(session) } else { Err(LinkError::TooManySessions) }
+    }
+
+    /// Checks that the peer, whose hello was verified, is the gateway of `session`.
+    fn check_same_peer(&self, link: &ServedLink, session: &Session) -> Result<(), LinkError> {
+        link.partner().admit(session.connection.peer(), &self.chain, SystemTime::now()).map(drop)
+    }
+
+    fn hello(&self, shared: &Shared, link: &ServedLink) -> v1::LinkHello {
         let store = shared.store();
         let mut hello = v1::LinkHello {
             fingerprints: store.fingerprints().map(|hash| Bytes::copy_from_slice(&hash.0)).collect(),
@@ -108,7 +156,7 @@ impl Control {
         } else {
             hello.certificates.clone_from(&link.own_trust.borrow().certificates);
         }
-        Ok(self.send.send_head(&hello).await?)
+        hello
     }
 
     async fn check_hello(

@@ -8,6 +8,7 @@
 //! `starling-proxy` carries the calls.
 
 mod accept;
+mod bulk;
 mod dial;
 mod error;
 mod exports;

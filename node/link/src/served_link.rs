@@ -19,6 +19,8 @@ use crate::partner::Partner;
 
 /// Maximum number of addresses whose last error is kept.
 const MAX_ERRORS: usize = 32;
+/// Maximum number of bulk connections. Further transfers stay on the connections of their sessions.
+const MAX_BULK_CONNECTIONS: usize = 256;
 
 /// A link for which this node is a gateway.
 pub struct ServedLink {
@@ -74,6 +76,10 @@ impl ServedLink {
 
     pub(crate) fn partner(&self) -> Arc<Partner> {
         Arc::clone(&self.partner.borrow())
+    }
+
+    pub(crate) fn has_room_for_bulk(&self) -> bool {
+        self.link.sessions.borrow().iter().map(|session| session.bulk.all().len()).sum::<usize>() < MAX_BULK_CONNECTIONS
     }
 
     pub(crate) fn change_terms(&self, change: impl FnOnce(&mut Terms)) {

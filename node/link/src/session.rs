@@ -13,14 +13,15 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use starling_connection::drain::DrainWatch;
-use starling_connection::{RecvHalf, SendHalf};
-use starling_proto::Offers;
+use starling_connection::{Move, RecvHalf, SendHalf};
 use starling_proto::mesh::v1;
 use starling_proto::mesh::v1::link_message::Kind;
+use starling_proto::{Offers, TransportMode};
 use starling_proxy::links::{Phase, Session};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use self::lifecycle::{Facts, Step, Successor};
+use crate::bulk::Bulk;
 use crate::error::LinkError;
 use crate::handshake::{Control, MAX_MESSAGE};
 use crate::replication::{self, Side};
@@ -34,6 +35,8 @@ const MAX_PEER_SESSIONS: usize = 64;
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two messages of the peer, which limits the work that it can cause.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum time between two requests for a bulk connection, so that they do not delay other messages.
+const BULK_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of queued chitchat messages in each direction.
 const MAX_QUEUED: usize = 8;
 
@@ -45,12 +48,14 @@ static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// Adds the session to its link, and runs it in a task of its own. `dialed`: the address that this side dialed; `None` if
 /// the peer connected.
 pub(crate) fn start(worker: &Arc<Worker>, link: &Arc<ServedLink>, control: Control, dialed: Option<SocketAddr>) {
+    let moves = control.connection().allow_moves();
     let running = Running {
         worker: Arc::clone(worker),
         link: Arc::clone(link),
         session: Session::new(control.connection().clone(), dialed).into(),
         chain: watch::Sender::new(control.chain),
         own_status: watch::Sender::default(),
+        bulk_requested: Notify::new(),
     };
 
     let is_added = link.link.sessions.send_if_modified(|sessions| {
@@ -66,7 +71,7 @@ pub(crate) fn start(worker: &Arc<Worker>, link: &Arc<ServedLink>, control: Contr
     }
 
     link.errors.lock().remove(&running.peer_label());
-    tokio::spawn(running.run(control.send, control.recv));
+    tokio::spawn(running.run(control.send, control.recv, moves));
 }
 
 struct Running {
@@ -76,10 +81,12 @@ struct Running {
     /// The peer's latest certificates.
     chain: watch::Sender<Vec<Bytes>>,
     own_status: watch::Sender<v1::LinkStatus>,
+    /// The peer has asked for a bulk connection.
+    bulk_requested: Notify,
 }
 
 impl Running {
-    async fn run(self, mut send: SendHalf, mut recv: RecvHalf) {
+    async fn run(self, mut send: SendHalf, mut recv: RecvHalf, moves: mpsc::Receiver<Move>) {
         let connection = &self.session.connection;
         let (received, inbox) = mpsc::channel(MAX_QUEUED);
         let (outbox, unsent) = mpsc::channel(MAX_QUEUED);
@@ -88,6 +95,8 @@ impl Running {
             self.session.offers.store(offers.into());
             self.worker.shared.changed.notify_one();
         };
+        let bulk =
+            Bulk { worker: Arc::clone(&self.worker), link: Arc::clone(&self.link), session: Arc::clone(&self.session) };
 
         let error = tokio::select! {
             biased;
@@ -97,7 +106,9 @@ impl Running {
             Err(error) = self.write(&mut send, unsent) => error,
             Err(error) = replication::run(side, self.link.exports.subscribe(), inbox, outbox, on_offers) => error,
             error = self.supervise() => error,
-            error = self.serve_calls() => error,
+            error = self.worker.serve_calls(&self.link, &self.session, connection) => error,
+            never = bulk.move_streams(moves) => match never {},
+            never = bulk.dial_on_demand(&self.bulk_requested), if self.session.dialed.is_some() => match never {},
             never = self.probe() => match never {},
             () = connection.peer_gone() => LinkError::Closed,
         };
@@ -110,21 +121,6 @@ impl Running {
         if !is_stopping && self.successor() == Successor::None {
             self.link.on_error(self.peer_label(), error);
         }
-    }
-
-    async fn serve_calls(&self) -> LinkError {
-        let connection = &self.session.connection;
-        while let Some((send, recv)) = connection.accept().await {
-            self.link.link.partitions.on_incoming_call();
-            // Hold the call during an injected partition. Packets pass the partition for a moment if a NAT gives the peer
-            // another port.
-            while self.link.link.partitions.is_cut() {
-                tokio::time::sleep(PROBE_INTERVAL).await;
-            }
-
-            self.worker.exporter.serve(&self.link.link, self.session.begin_call(), send, recv);
-        }
-        connection.closed().await.into()
     }
 
     /// Admits the peer again after each change of its mesh's documents or its certificate, and when that expires.
@@ -160,6 +156,7 @@ impl Running {
                 }
                 // An error means that the replication has ended, which reports its own reason.
                 Some(Kind::Chitchat(bytes)) => drop(chitchat.send(bytes).await),
+                Some(Kind::WantsBulk(_)) => self.bulk_requested.notify_one(),
                 None => {}
             }
             tokio::time::sleep(MESSAGE_INTERVAL).await;
@@ -171,13 +168,22 @@ impl Running {
         let mut trusts = self.link.own_trust.subscribe();
         // This mesh's documents or this node's certificate may have changed since the handshake, so send them again.
         trusts.mark_changed();
+        let mut next_request = Instant::now();
 
         loop {
+            let wants_bulk = async {
+                tokio::time::sleep_until(next_request.into()).await;
+                self.session.bulk.wanted.notified().await;
+            };
             let kind = tokio::select! {
                 biased;
                 _ = statuses.changed() => Kind::Status(*statuses.borrow()),
                 _ = trusts.changed() => Kind::Trust(trusts.borrow().clone()),
                 Some(bytes) = chitchat.recv() => Kind::Chitchat(bytes),
+                () = wants_bulk, if self.session.dialed.is_none() => {
+                    next_request = Instant::now() + BULK_REQUEST_INTERVAL;
+                    Kind::WantsBulk(true)
+                }
             };
             send.send_head(&v1::LinkMessage { kind: Some(kind) }).await?;
         }
@@ -228,6 +234,7 @@ impl Running {
             let status = v1::LinkStatus {
                 gateways: link.gateways_up.load(Relaxed),
                 process: *PROCESS,
+                session: if worker.shared.limits.mode == TransportMode::Quic { 0 } else { session.number },
                 drained: worker.shared.is_drained.load(Relaxed),
                 ..phase.to_status()
             };
@@ -253,12 +260,15 @@ impl Running {
         }
     }
 
-    /// Lets a fault that injects a partition of this link drop the connection's packets.
+    /// Lets a fault that injects a partition of this link drop the packets of the session's connections.
     fn register_for_faults(&self) {
-        let link = Arc::clone(&self.link.link);
-        if link.partitions.is_announced() {
-            let connection = &self.session.connection;
-            let cuts = &self.worker.shared.tls.link_faults().cuts;
+        if !self.link.link.partitions.is_announced() {
+            return;
+        }
+
+        let cuts = &self.worker.shared.tls.link_faults().cuts;
+        for connection in self.session.bulk.all().iter().chain([&self.session.connection]) {
+            let link = Arc::clone(&self.link.link);
             cuts.renew(connection.protocol(), connection.remote_address(), move || link.partitions.hit());
         }
     }
@@ -286,7 +296,7 @@ impl Running {
             successor: self.successor(),
             calls: self.session.calls(),
             silent_for: connection.silent_for(),
-            outage_grace: self.worker.shared.limits.outage_grace,
+            outage_grace: self.worker.shared.outage_grace,
         }
     }
 

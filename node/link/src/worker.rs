@@ -4,19 +4,23 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use starling_connection::{Dialer, Limits, Tls};
+use starling_connection::{Connection, Dialer, Limits, Tls};
 use starling_documents::Store;
 use starling_identity::Trust;
 use starling_membership::Documents;
 use starling_proto::{Endpoint, LinkName};
 use starling_proxy::ProxyState;
+use starling_proxy::links::Session;
 use starling_proxy::outbound::Exporter;
 use tokio::sync::{Notify, watch};
 
 use crate::error::LinkError;
 use crate::served_link::ServedLink;
+
+const PARTITION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The state that the main thread and all shards share.
 pub(crate) struct Shared {
@@ -27,6 +31,8 @@ pub(crate) struct Shared {
     /// The meshes whose certificates `tls` accepts.
     pub(crate) partners: watch::Sender<Arc<[Trust]>>,
     pub(crate) limits: Limits,
+    /// Silence after which a session ends.
+    pub(crate) outage_grace: Duration,
     /// `mesh.link_bind`.
     pub(crate) local: IpAddr,
     /// A session, its offers or the documents of a partner have changed.
@@ -69,4 +75,26 @@ pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
     pub(crate) exporter: Exporter,
     pub(crate) dialer: Dialer,
+}
+
+impl Worker {
+    /// Serves the calls that the peer of `session` sends on one of its connections, until that closes.
+    pub(crate) async fn serve_calls(
+        &self,
+        link: &ServedLink,
+        session: &Arc<Session>,
+        connection: &Connection,
+    ) -> LinkError {
+        while let Some((send, recv)) = connection.accept().await {
+            link.link.partitions.on_incoming_call();
+            // Hold the call during an injected partition. Packets pass the partition for a moment if a NAT gives the peer
+            // another port.
+            while link.link.partitions.is_cut() {
+                tokio::time::sleep(PARTITION_CHECK_INTERVAL).await;
+            }
+
+            self.exporter.serve(&link.link, session.begin_call(), send, recv);
+        }
+        connection.closed().await.into()
+    }
 }

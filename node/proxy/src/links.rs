@@ -6,6 +6,7 @@
 //! offer is a service that the other gateway serves across the link.
 
 pub(crate) mod body;
+mod bulk;
 pub(crate) mod errors;
 mod partitions;
 mod session;
@@ -16,14 +17,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
+use starling_connection::Connection;
 use starling_documents::{LinkDenial, MeshLink};
+use starling_http::bulk_prediction::BulkPrediction;
 use starling_proto::mesh::v1::LinkLoss;
 use starling_proto::{ErrorCode, LinkName, ServiceName, SpiffeId};
 use tokio::sync::watch;
 
+pub use self::bulk::BulkConnections;
 pub use self::partitions::Partitions;
 pub(crate) use self::session::LinkStream;
 pub use self::session::{Phase, SILENCE_TIMEOUT, Session, SessionCall};
@@ -149,21 +152,35 @@ impl Link {
     }
 
     /// Returns when a call that was sent should leave its session: the peer is lost, or has lost a service that another peer
-    /// still offers. An injected partition counts the call if it makes the call wait.
-    pub(crate) async fn stranded(&self, session: &Session, service: &ServiceName, port: u16, on_loss: LinkLoss) {
+    /// still offers. An injected partition counts the call if it makes the call wait. `connection` carries the call.
+    pub(crate) async fn stranded(
+        &self,
+        session: &Session,
+        connection: &Connection,
+        service: &ServiceName,
+        port: u16,
+        on_loss: LinkLoss,
+    ) {
         let counting = async {
-            session.connection.silent().await;
+            connection.silent().await;
             self.partitions.on_outgoing_call();
             pending::<()>().await;
         };
         tokio::select! {
             biased;
             () = counting => {}
-            () = self.until_stranded(session, service, port, on_loss), if on_loss != LinkLoss::Wait => {}
+            () = self.until_stranded(session, connection, service, port, on_loss), if on_loss != LinkLoss::Wait => {}
         }
     }
 
-    async fn until_stranded(&self, session: &Session, service: &ServiceName, port: u16, on_loss: LinkLoss) {
+    async fn until_stranded(
+        &self,
+        session: &Session,
+        connection: &Connection,
+        service: &ServiceName,
+        port: u16,
+        on_loss: LinkLoss,
+    ) {
         let peer = &session.connection.peer().spiffe;
         let serves = |other: &Arc<Session>| {
             other.connection.peer().spiffe != *peer && other.is_usable() && other.has_healthy(service, port)
@@ -175,7 +192,7 @@ impl Link {
         // One check is not enough, because a change reaches the peers at different times.
         let mut was_isolated = false;
         loop {
-            if tokio::time::timeout(ISOLATION_INTERVAL, session.connection.lost(SILENCE_TIMEOUT)).await.is_ok() {
+            if tokio::time::timeout(ISOLATION_INTERVAL, connection.lost(SILENCE_TIMEOUT)).await.is_ok() {
                 if on_loss == LinkLoss::Leave || is_replaced() {
                     return;
                 }
@@ -198,6 +215,7 @@ impl Link {
         service: &ServiceName,
         port: u16,
         peer: Option<&str>,
+        size: Option<BulkPrediction>,
     ) -> Result<LinkStream, ErrorCode> {
         self.partitions.on_outgoing_call();
 
@@ -218,7 +236,7 @@ impl Link {
             });
 
             for session in &usable {
-                if let Some(Ok((send, recv))) = session.connection.open().now_or_never() {
+                if let Some((send, recv)) = session.try_open(size) {
                     return Ok(LinkStream { send, recv, session: session.begin_call() });
                 }
                 // The session has reached its limit of streams, and needs a successor.

@@ -42,7 +42,7 @@ pub(crate) use local::{
 pub(crate) use notices::{Pausable, Pauses, announce_retirement};
 pub(crate) use pause::{MAX_PAUSE_TIME, Paused};
 use starling_connection::drain::DrainHold;
-use starling_connection::{CloseReason, Connection, RecvHalf, SendHalf};
+use starling_connection::{CloseReason, Connection, LossMeter, RecvHalf, SendHalf};
 use starling_host::half_close;
 use starling_http::{Failure, Stream};
 use starling_proto::ErrorCode;
@@ -53,7 +53,7 @@ use tokio::sync::Notify;
 use self::activity::ActivityTracker;
 use self::crossing::Crossing;
 use self::error::RelayError;
-use self::handover::{LossMeter, Successors, Triggers};
+use self::handover::{Successors, Triggers};
 use self::hop::{HopSink, HopSource};
 use self::local::MAX_BUFFERS;
 
@@ -220,7 +220,7 @@ impl Relay<'_> {
             Some(handover) => {
                 let successors = Successors { sink: hop_sink.enable_handover(), source: hop_source.enable_handover() };
                 let triggers = Triggers { counts: self.counts, slowed: &slowed_by_loss, pausable: self.pausable };
-                Either::Left(Box::pin(handover.run(successors, &on_move, triggers)))
+                Either::Left(Box::pin(handover.run(successors, &on_move, triggers, hop_source.connection().clone())))
             }
             None => Either::Right(pending()),
         };

@@ -1,5 +1,6 @@
 //! Links between meshes. `tests/stacks/test_links.py` has the cases that need real networks.
 
+mod bulk;
 mod calls;
 mod chaos;
 mod faulty_peer;

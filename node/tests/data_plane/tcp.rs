@@ -240,7 +240,7 @@ pub(crate) async fn receive_pattern(mut from: impl AsyncRead + Unpin) -> usize {
     }
 }
 
-async fn transfer(mut stream: TcpStream, len: usize) -> usize {
+pub(crate) async fn transfer(mut stream: TcpStream, len: usize) -> usize {
     let (from, to) = stream.split();
     tokio::join!(receive_pattern(from), send_pattern(to, len)).0
 }

@@ -55,6 +55,8 @@ pub(crate) struct Mux {
     allowed: u64,
     /// Growth of all stream windows.
     grown: u64,
+    /// Growth of the window of the last stream that has arrived completely.
+    last_growth: u64,
     /// Bytes waiting for the socket.
     queued: usize,
     /// Streams waiting for shared credit or queue space.
@@ -95,6 +97,7 @@ impl Mux {
             released: 0,
             allowed: bounds.window,
             grown: 0,
+            last_growth: 0,
             queued: 0,
             blocked: Vec::new(),
             ready: VecDeque::new(),
@@ -222,7 +225,11 @@ impl Mux {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let frees_slot = stream.is_over() && std::mem::take(&mut stream.holds_slot);
         if stream.handles == 0 && (self.close_reason.is_some() || (stream.is_over() && !stream.is_scheduled)) {
-            self.grown -= stream.recv.as_ref().map_or(0, |recv| recv.grown(self.bounds.stream_window));
+            if let Some(recv) = &stream.recv {
+                let growth = recv.grown(self.bounds.stream_window);
+                self.grown -= growth;
+                self.last_growth = if recv.state == ReceiverState::Ended { growth } else { 0 };
+            }
             self.streams.remove(&id);
         }
 
@@ -255,10 +262,15 @@ impl Mux {
         let mut recv = (direction == Direction::Both)
             .then(|| MuxReceiver::new(self.bounds.first_window, self.bounds.stream_window));
 
-        // On a long path, grant the only stream its full window at once. The small first window would cost a large response
-        // a round trip, and one stream cannot fill the memory.
-        if let Some(recv) = &mut recv {
-            recv.credit_due = self.streams.is_empty() && self.is_long_path();
+        // On a long path, grant the only stream the window that the last one needed. Each step towards it would cost a large
+        // response a round trip, and one stream cannot fill the memory.
+        let is_far = if self.is_dialer { self.is_long_path() } else { self.rtt >= LONG_PATH_RTT };
+        if let Some(recv) = &mut recv
+            && is_far
+            && self.streams.is_empty()
+        {
+            recv.grant_at_once(self.last_growth);
+            self.grown += self.last_growth;
         }
 
         self.streams.insert(id, Stream::new(send, recv, false));

@@ -13,6 +13,7 @@ use quinn::{ReadError, StoppedError, VarInt, WriteError};
 use crate::TransportProtocol;
 use crate::congestion::Congestion;
 use crate::error::code;
+use crate::moves::{MovableRecv, MovableSend};
 use crate::tcp::{self, TcpConnection};
 use crate::{CloseReason, StreamError};
 
@@ -186,6 +187,7 @@ pub(crate) enum SendStream {
     /// The second field is the connection's congestion state, to which each write is reported.
     Quic(quinn::SendStream, Option<Arc<Congestion>>),
     Tcp(tcp::SendStream),
+    Movable(Box<MovableSend>),
 }
 
 impl SendStream {
@@ -207,12 +209,20 @@ impl SendStream {
                 Poll::Ready(Ok(written.chunks))
             }
             Self::Tcp(stream) => stream.poll_write(cx, chunks),
+            Self::Movable(stream) => stream.poll_write(cx, chunks),
         }
     }
 
     /// Waits until the network has taken most of the written data; see [`Congestion::wait_for_room`]. Returns at once over
     /// TCP, where the queue of the connection is short.
-    pub(crate) async fn wait_for_room(&self) -> Duration {
+    pub(crate) async fn wait_for_room(&mut self) -> Duration {
+        match self {
+            Self::Movable(stream) => stream.wait_for_room().await,
+            stream => stream.wait_for_congestion().await,
+        }
+    }
+
+    pub(crate) async fn wait_for_congestion(&self) -> Duration {
         match self {
             Self::Quic(stream, Some(congestion)) => congestion.wait_for_room(stream.id().into()).await,
             _ => Duration::ZERO,
@@ -222,6 +232,7 @@ impl SendStream {
     pub(crate) fn write_limit(&self) -> usize {
         match self {
             Self::Quic(_, Some(congestion)) => congestion.write_limit(),
+            Self::Movable(stream) => stream.current().write_limit(),
             _ => usize::MAX,
         }
     }
@@ -230,6 +241,7 @@ impl SendStream {
         match self {
             Self::Quic(stream, _) => stream.finish().map_err(|_| StreamError::Closed),
             Self::Tcp(stream) => stream.finish(),
+            Self::Movable(stream) => stream.finish(),
         }
     }
 
@@ -239,6 +251,7 @@ impl SendStream {
                 let _ = stream.reset(VarInt::from_u32(number));
             }
             Self::Tcp(stream) => stream.reset(number),
+            Self::Movable(stream) => stream.reset(number),
         }
     }
 
@@ -247,6 +260,7 @@ impl SendStream {
         let stopped = match self {
             Self::Quic(stream, _) => Ok(stream.stopped()),
             Self::Tcp(stream) => Err(stream.stopped()),
+            Self::Movable(stream) => return stream.current().stopped(),
         };
         async {
             match stopped {
@@ -267,6 +281,7 @@ pub(crate) enum RecvStream {
     /// The second field keeps an error that quinn reports only once.
     Quic(quinn::RecvStream, Option<Box<StreamError>>),
     Tcp(tcp::RecvStream),
+    Movable(Box<MovableRecv>),
 }
 
 impl RecvStream {
@@ -286,6 +301,7 @@ impl RecvStream {
                 })
             }
             Self::Tcp(stream) => stream.poll_read(cx),
+            Self::Movable(stream) => stream.poll_read(cx),
         }
     }
 
@@ -295,6 +311,7 @@ impl RecvStream {
                 let _ = stream.stop(VarInt::from_u32(number));
             }
             Self::Tcp(stream) => stream.stop(number),
+            Self::Movable(stream) => stream.stop(number),
         }
     }
 }

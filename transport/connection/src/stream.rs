@@ -135,7 +135,7 @@ impl SendHalf {
 
     /// Waits until at most about two congestion windows of the raw bytes are unacknowledged. Returns the time that packet loss on a
     /// long path has cost, rather than a lack of bandwidth.
-    pub async fn wait_for_network(&self) -> Duration {
+    pub async fn wait_for_network(&mut self) -> Duration {
         self.stream.wait_for_room().await
     }
 
@@ -172,6 +172,20 @@ impl SendHalf {
     pub fn is_abandoned(&self) -> bool {
         let stopped = pin!(self.stopped()).poll(&mut Context::from_waker(Waker::noop()));
         matches!(stopped, Poll::Ready(Err(StreamError::Reset(ErrorCode::ConnectionLost))))
+    }
+
+    pub(crate) const fn stream(&self) -> &SendStream {
+        &self.stream
+    }
+
+    /// Writes raw bytes like [`SendStream::poll_write`], after all that was passed before.
+    pub(crate) fn poll_write_chunks(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut [Bytes],
+    ) -> Poll<Result<usize, StreamError>> {
+        ready!(self.poll_sent(cx))?;
+        self.stream.poll_write(cx, chunks, true)
     }
 
     fn write_frames(&mut self, mut data: Bytes) {

@@ -1,6 +1,6 @@
 //! Sends large requests and responses over TCP, where a byte costs half the CPU time that it costs over QUIC (decision
 //! 19). The size of an upload is known from its length. The size of a response is predicted from the last one in the
-//! same directory.
+//! same directory, or of the same gRPC method.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 use foldhash::fast::FixedState;
-use http::Uri;
-use starling_proto::{Known, ServiceName};
+use starling_proto::hop_header::Head;
+use starling_proto::mesh::v1;
+use starling_proto::{HeaderList, Known, ServiceName};
 
 use crate::RequestHead;
 
@@ -40,19 +41,37 @@ enum LargePart {
 pub struct BulkPrediction {
     key: PredictionKey,
     large: LargePart,
-    /// The stream may stay open for long, and must not wait behind bulk transfers all the time.
-    is_long_lived: bool,
+    lifetime: Lifetime,
+}
+
+/// How long a stream may stay open. One that stays open must not wait behind bulk transfers all the time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lifetime {
+    Short,
+    /// A gRPC call, which may be a stream.
+    Unknown,
+    Long,
+}
+
+/// The parts of a request that its prediction depends on.
+struct Shape<'s> {
+    path: &'s [u8],
+    query: &'s [u8],
+    headers: &'s HeaderList,
+    is_upgrade: bool,
+    upload_length: Option<u64>,
 }
 
 impl PredictionKey {
-    fn of(service: &ServiceName, uri: &Uri) -> Self {
-        let path = uri.path().as_bytes();
-        let directory = path.iter().rposition(|byte| *byte == b'/').map_or(path, |end| &path[..end]);
+    fn of(service: &ServiceName, Shape { path, query, .. }: &Shape<'_>, is_grpc: bool) -> Self {
+        let end = path.iter().rposition(|byte| *byte == b'/').filter(|_| !is_grpc);
         let mut hasher = FixedState::with_seed(0).build_hasher();
-        (service.path(), directory).hash(&mut hasher);
+        (service.path(), &path[..end.unwrap_or(path.len())]).hash(&mut hasher);
         // `?limit=500` and `?watch=true` return different sizes.
-        for parameter in uri.query().into_iter().flat_map(|query| query.split('&')) {
-            parameter.split('=').next().hash(&mut hasher);
+        if !query.is_empty() {
+            for parameter in query.split(|byte| *byte == b'&') {
+                parameter.split(|byte| *byte == b'=').next().hash(&mut hasher);
+            }
         }
         Self(hasher.finish())
     }
@@ -64,10 +83,11 @@ impl PredictionKey {
 }
 
 impl BulkPrediction {
-    /// Whether TCP is the better carrier.
+    /// Whether TCP is the better carrier. On a long path, a stream has a TCP connection to itself.
     #[must_use]
-    pub fn prefers_tcp(self) -> bool {
-        self.large != LargePart::None && !self.is_long_lived
+    pub fn prefers_tcp(self, is_long_path: impl FnOnce() -> bool) -> bool {
+        self.large != LargePart::None
+            && (self.lifetime == Lifetime::Short || (self.lifetime == Lifetime::Unknown && is_long_path()))
     }
 
     /// Whether the request has a large body.
@@ -81,15 +101,51 @@ impl BulkPredictor {
     /// Predicts the size of a request to this service and of its response.
     #[must_use]
     pub fn predict(&self, service: &ServiceName, head: &RequestHead, has_body: bool) -> BulkPrediction {
-        let key = PredictionKey::of(service, &head.uri);
-        let large = if has_body && head.content_length().is_some_and(|length| length >= MIN_LARGE_BYTES) {
+        let shape = Shape {
+            path: head.uri.path().as_bytes(),
+            query: head.uri.query().unwrap_or_default().as_bytes(),
+            headers: &head.headers,
+            is_upgrade: head.upgrade.is_some(),
+            upload_length: if has_body { head.content_length() } else { None },
+        };
+        self.predict_shape(service, &shape)
+    }
+
+    /// Like [`Self::predict`], for the request of another node.
+    #[must_use]
+    pub fn predict_forwarded(&self, service: &ServiceName, head: &Head<v1::StreamHeader>) -> BulkPrediction {
+        let mut target = head.target.splitn(2, |byte| *byte == b'?');
+        let shape = Shape {
+            path: target.next().unwrap_or_default(),
+            query: target.next().unwrap_or_default(),
+            headers: &head.headers,
+            is_upgrade: !head.upgrade.is_empty(),
+            upload_length: (head.has_content_length && !head.no_body).then_some(head.content_length),
+        };
+        self.predict_shape(service, &shape)
+    }
+
+    #[inline]
+    fn predict_shape(&self, service: &ServiceName, shape: &Shape<'_>) -> BulkPrediction {
+        let is_grpc = shape.headers.get(Known::ContentType).is_some_and(|value| value.starts_with(b"application/grpc"));
+        let key = PredictionKey::of(service, shape, is_grpc);
+        let large = if shape.upload_length.is_some_and(|length| length >= MIN_LARGE_BYTES) {
             LargePart::Upload
         } else if self.is_set(key) {
             LargePart::Response
         } else {
             LargePart::None
         };
-        BulkPrediction { key, large, is_long_lived: large != LargePart::None && may_be_long_lived(head) }
+
+        let accepts_events = || shape.headers.members("accept").any(|kind| kind.starts_with(b"text/event-stream"));
+        let lifetime = if shape.is_upgrade || (large != LargePart::None && accepts_events()) {
+            Lifetime::Long
+        } else if is_grpc {
+            Lifetime::Unknown
+        } else {
+            Lifetime::Short
+        };
+        BulkPrediction { key, large, lifetime }
     }
 
     fn is_set(&self, key: PredictionKey) -> bool {
@@ -134,12 +190,6 @@ impl UnknownLength {
     }
 }
 
-fn may_be_long_lived(head: &RequestHead) -> bool {
-    head.upgrade.is_some()
-        || head.headers.get(Known::ContentType).is_some_and(|value| value.starts_with(b"application/grpc"))
-        || head.headers.members("accept").any(|kind| kind.starts_with(b"text/event-stream"))
-}
-
 #[cfg(test)]
 mod tests {
     use http::Request;
@@ -167,11 +217,26 @@ mod tests {
             ("orders.shop", "/pods?limit=9", true),
             ("orders.shop", "/pods?limit=9&watch=true", false),
         ] {
-            assert_eq!(predict(&predictor, service, path, &[]).prefers_tcp(), is_large, "{service} {path}");
+            assert_eq!(predict(&predictor, service, path, &[]).prefers_tcp(|| false), is_large, "{service} {path}");
         }
-        assert!(!predict(&predictor, "files.shop", "/images/live", &[("accept", "text/event-stream")]).prefers_tcp());
+        assert!(
+            !predict(&predictor, "files.shop", "/images/live", &[("accept", "text/event-stream")])
+                .prefers_tcp(|| false)
+        );
         predictor.record(predict(&predictor, "files.shop", "/images/2", &[]), MIN_LARGE_BYTES - 1);
-        assert!(!predict(&predictor, "files.shop", "/images/1", &[]).prefers_tcp());
+        assert!(!predict(&predictor, "files.shop", "/images/1", &[]).prefers_tcp(|| false));
+    }
+
+    #[test]
+    fn large_grpc_method_uses_tcp_only_on_a_long_path() {
+        let predictor = BulkPredictor::default();
+        let call = |method| predict(&predictor, "files.shop", method, &[("content-type", "application/grpc")]);
+        predictor.record(call("/shop.Files/Read"), MIN_LARGE_BYTES);
+        predictor.record(call("/shop.Files/Stat"), 10);
+
+        assert!(call("/shop.Files/Read").prefers_tcp(|| true));
+        assert!(!call("/shop.Files/Read").prefers_tcp(|| false));
+        assert!(!call("/shop.Files/Stat").prefers_tcp(|| true));
     }
 
     #[test]
@@ -179,11 +244,15 @@ mod tests {
         let predictor = BulkPredictor::default();
         for (length, is_large) in [("65535", false), ("65536", true), ("x", false)] {
             let prediction = predict(&predictor, "files.shop", "/", &[("content-length", length)]);
-            assert_eq!((prediction.prefers_tcp(), prediction.is_large_upload()), (is_large, is_large), "{length}");
+            assert_eq!(
+                (prediction.prefers_tcp(|| false), prediction.is_large_upload()),
+                (is_large, is_large),
+                "{length}"
+            );
         }
         for header in [("content-type", "application/grpc+proto"), ("accept", "application/json, text/event-stream")] {
             assert!(
-                !predict(&predictor, "files.shop", "/", &[("content-length", "65536"), header]).prefers_tcp(),
+                !predict(&predictor, "files.shop", "/", &[("content-length", "65536"), header]).prefers_tcp(|| false),
                 "{header:?}"
             );
         }

@@ -44,6 +44,7 @@ pub(crate) async fn forward(
                     }
                 };
                 send.send_data(coalesce(data, next_small)).await.map_err(|_| ErrorCode::Cancelled)?;
+                send.wait_for_network().await;
             }
             Err(frame) => return send.send_trailers(&trailers(frame)).await.map_err(|_| ErrorCode::Cancelled),
         }

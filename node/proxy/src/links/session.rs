@@ -9,11 +9,15 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use starling_connection::{Connection, RecvHalf, SendHalf};
+use starling_http::bulk_prediction::BulkPrediction;
 use starling_proto::mesh::v1;
 use starling_proto::{Offers, ServiceName};
 use tokio::sync::Notify;
+
+use super::BulkConnections;
 
 /// Silence after which the offers of a session stop counting, and safe requests leave it.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,6 +27,10 @@ pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Session {
     /// Both gateways open streams on it.
     pub connection: Connection,
+    /// Names the session when the peer adds a bulk connection. Never 0.
+    pub number: u64,
+    /// They end with the session.
+    pub bulk: BulkConnections,
     /// The address that this node has dialed; `None` if it has accepted the connection.
     pub dialed: Option<SocketAddr>,
     /// The peer's offers.
@@ -76,6 +84,8 @@ impl Session {
     pub fn new(connection: Connection, dialed: Option<SocketAddr>) -> Self {
         Self {
             connection,
+            number: rand::random::<u64>().max(1),
+            bulk: BulkConnections::default(),
             dialed,
             offers: ArcSwap::default(),
             status: Mutex::default(),
@@ -94,6 +104,19 @@ impl Session {
     /// Whether a new call may use it.
     pub fn is_usable(&self) -> bool {
         !self.connection.is_silent() && self.phase() < Phase::Closing && self.connection.close_reason().is_none()
+    }
+
+    /// Whether the peer takes bulk connections. Version 0.4.0 does not.
+    pub fn takes_bulk(&self) -> bool {
+        self.status.lock().session != 0
+    }
+
+    /// Opens a stream without waiting; on a bulk connection if `size` prefers that, and there is one.
+    pub(super) fn try_open(&self, size: Option<BulkPrediction>) -> Option<(SendHalf, RecvHalf)> {
+        let is_long_path = || self.connection.is_long_path();
+        let is_bulk = size.is_some_and(|size| size.prefers_tcp(is_long_path)) && self.takes_bulk();
+        let bulk = if is_bulk { self.bulk.try_open(!is_long_path()) } else { None };
+        bulk.or_else(|| self.connection.open().now_or_never()?.ok())
     }
 
     /// Counts a call of either mesh until the result is dropped.

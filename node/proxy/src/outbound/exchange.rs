@@ -225,7 +225,7 @@ impl<'r> Exchange<'r> {
         }
         // On a long path, start to open the extra connection now, so that the next large response does not have to use QUIC.
         let is_large = !head.no_body && head.content_length >= MIN_LARGE_BYTES;
-        if is_large && !request.size.prefers_tcp() && sent.primary().is_long_path() {
+        if is_large && !request.size.prefers_tcp(|| true) && sent.primary().is_long_path() {
             out_of_line(|| select::stream_connection(request.context, sent.primary(), pick.endpoint(), true))
                 .now_or_never();
         }
@@ -300,7 +300,7 @@ impl<'r> Exchange<'r> {
 impl Link {
     /// Opens a stream without waiting; `None` if that is not possible.
     fn at_once(request: &OutboundRequest<'_>, endpoint: &Arc<Endpoint>, now: Instant) -> Option<Self> {
-        let connection = select::ready_connection(request.context, endpoint, request.size.prefers_tcp(), now)?;
+        let connection = select::ready_connection(request.context, endpoint, request.size, now)?;
         let caller_pod =
             select::check_egress(request.context, request.head.caller, request.to, &connection, endpoint).ok()?;
         let (send, recv) = connection.open().now_or_never()?.ok()?;
@@ -325,7 +325,8 @@ impl Link {
 
         let primary = select::connect(context, timeout, &endpoint).await?;
         let caller_pod = select::check_egress(context, request.head.caller, request.to, &primary, &endpoint)?;
-        let mut connection = select::stream_connection(context, &primary, &endpoint, request.size.prefers_tcp()).await;
+        let is_bulk = request.size.prefers_tcp(|| primary.is_long_path());
+        let mut connection = select::stream_connection(context, &primary, &endpoint, is_bulk).await;
 
         request.observer.lock().on_attempt(&endpoint);
         let (send, recv) = select::open(context, &mut connection, &endpoint, timeout).await?;

@@ -7,6 +7,7 @@ mod tunnel;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use starling_connection::{PoolTarget, RecvHalf, SendHalf};
 use starling_http::Failure;
 use starling_proto::hop_header::Head;
@@ -51,9 +52,16 @@ struct Admitted {
 }
 
 async fn serve(context: Arc<Context>, link: Arc<Link>, call: SessionCall, mut send: SendHalf, mut recv: RecvHalf) {
-    let outstanding = call.connection.begin_call();
+    let outstanding = recv.connection().begin_call();
     let Ok(head) = wait_for_head(&context.state, &mut recv).await else { return };
     if send.is_abandoned() {
+        return;
+    }
+    if head.takes_over {
+        // The stream continues a call of this session, which was admitted before.
+        if call.connection.continue_stream(head.relay, recv) {
+            let _ = send.send_head_and(&v1::ResponseHead::default(), Bytes::new(), true).await;
+        }
         return;
     }
 

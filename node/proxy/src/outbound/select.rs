@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use starling_balancing::{Cluster, DownstreamRetryRate, Pick};
 use starling_connection::{ConnectError, Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 use starling_http::Failure;
+use starling_http::bulk_prediction::BulkPrediction;
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode};
 
@@ -49,10 +50,11 @@ pub(super) fn check_egress(
 pub(super) fn ready_connection(
     context: &Context,
     endpoint: &Endpoint,
-    is_bulk: bool,
+    size: BulkPrediction,
     now: Instant,
 ) -> Option<Connection> {
     let connection = context.pool.ready_connection(&endpoint.spiffe, endpoint.address, now)?.ok()?;
+    let is_bulk = size.prefers_tcp(|| connection.is_long_path());
     (connection.peer().may_run(&endpoint.key.service) && !needs_extra(&connection, is_bulk)).then_some(connection)
 }
 

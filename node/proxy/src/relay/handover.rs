@@ -12,30 +12,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{OptionFuture, select};
 use parking_lot::Mutex;
-use starling_connection::{Connection, ConnectionPool, PoolTarget, RecvHalf, SendHalf, StreamError};
+use starling_connection::{Connection, ConnectionPool, PoolTarget, RateMeter, RecvHalf, SendHalf, StreamError};
 use starling_proto::mesh::v1;
 use starling_proto::{SpiffeId, frame};
 use starling_telemetry::{ByteCounts, Telemetry};
 use tokio::sync::{Notify, oneshot};
-use tokio::time::Instant;
 
 use super::hop::Successor;
 use super::notices::Pausable;
 
-/// Number of bytes relayed, in both directions, that justifies another handshake.
-const MIN_RELAYED: u64 = 16 << 20;
-/// Time within which [`MIN_RELAYED`] bytes must pass. Slower relays stay on QUIC, which recovers from an outage sooner.
-const MAX_BULK_TIME: Duration = Duration::from_secs(30);
 /// Number of bytes after which the server's node accepts a handover. A slowed relay has carried more.
 const MIN_RELAYED_BY_SERVER: u64 = 64 << 10;
 /// Number of bytes before the second and last attempt. Released nodes accept a handover only after they have got 4 MiB.
 const MIN_RELAYED_FOR_RETRY: u64 = 6 << 20;
-/// A relay counts as slowed once it has lost this much time within twice as long.
-const MIN_LOST_TIME: Duration = Duration::from_secs(2);
 /// Time to wait for the response of the server's node. On timeout the relay stays where it is.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -109,41 +102,24 @@ impl Triggers<'_> {
     }
 }
 
-/// Adds up the time that a relay loses to packet loss.
-#[derive(Debug, Default)]
-pub(super) struct LossMeter {
-    since: Option<std::time::Instant>,
-    lost: Duration,
-}
-
-impl LossMeter {
-    /// Adds `lost`, and returns whether the relay now counts as slowed; if so, the sum restarts. A single wait is never
-    /// enough, because it may have been an outage.
-    pub(super) fn add(&mut self, lost: Duration, now: std::time::Instant) -> bool {
-        if self.since.is_none_or(|since| now > since + 2 * MIN_LOST_TIME) {
-            *self = Self { since: Some(now), lost: Duration::ZERO };
-        }
-
-        self.lost += lost.min(MIN_LOST_TIME / 2);
-        let is_slowed = self.lost >= MIN_LOST_TIME;
-        if is_slowed {
-            self.since = None;
-        }
-        is_slowed
-    }
-}
-
 impl Handover {
-    /// Performs the handover when it is due. Never returns: poll it together with the transfer.
-    pub(super) async fn run(self, successors: Successors, on_move: OnMove<'_>, triggers: Triggers<'_>) -> Infallible {
+    /// Performs the handover when it is due. Never returns: poll it together with the transfer. `first`: the relay's connection.
+    pub(super) async fn run(
+        self,
+        successors: Successors,
+        on_move: OnMove<'_>,
+        triggers: Triggers<'_>,
+        first: Connection,
+    ) -> Infallible {
         let counts = triggers.counts;
         match self {
             Self::Client(client) => {
                 wait_for_bytes(counts, MIN_RELAYED_BY_SERVER).await;
                 // Boxed: most relays never get here.
-                Box::pin(run_client(*client, successors, on_move, triggers)).await;
+                Box::pin(run_client(*client, successors, on_move, triggers, first)).await;
             }
             Self::Server { handovers, caller, relay } => {
+                drop(first);
                 wait_for_bytes(counts, MIN_RELAYED_BY_SERVER).await;
                 Box::pin(async {
                     tokio::select! {
@@ -158,7 +134,13 @@ impl Handover {
     }
 }
 
-async fn run_client(client: HandoverClient, successors: Successors, on_move: OnMove<'_>, triggers: Triggers<'_>) {
+async fn run_client(
+    client: HandoverClient,
+    successors: Successors,
+    on_move: OnMove<'_>,
+    triggers: Triggers<'_>,
+    first: Connection,
+) {
     let HandoverClient { handovers, pool, telemetry, target, head } = client;
     let counts = triggers.counts;
 
@@ -169,7 +151,7 @@ async fn run_client(client: HandoverClient, successors: Successors, on_move: OnM
             wait_for_bytes(counts, min_relayed).await;
             triggers.slowed().await;
         };
-        select(pin!(wait_for_bulk_rate(counts)), pin!(slowed)).await;
+        select(pin!(wait_for_bulk_rate(counts, &first)), pin!(slowed)).await;
 
         let permit = handovers.acquire()?;
         let requesting = Box::pin(request_handover(&pool, &target, head.clone()));
@@ -181,6 +163,8 @@ async fn run_client(client: HandoverClient, successors: Successors, on_move: OnM
         agreed = attempt(MIN_RELAYED_FOR_RETRY).await;
     }
 
+    // A relay that has moved must not keep its first connection open.
+    drop(first);
     let Some((_permit, (connection, send, mut recv))) = agreed else { return };
     recv.mark_as_tunnel();
     telemetry.on_handed_over();
@@ -243,11 +227,11 @@ async fn switch_sink(sink: oneshot::Sender<SendHalf>, send: SendHalf, counts: &B
     }
 }
 
-async fn wait_for_bulk_rate(counts: &ByteCounts) {
+async fn wait_for_bulk_rate(counts: &ByteCounts, connection: &Connection) {
+    let mut meter = RateMeter::new(counts.total(), Instant::now());
     loop {
-        let started = Instant::now();
-        wait_for_bytes(counts, counts.total() + MIN_RELAYED).await;
-        if started.elapsed() <= MAX_BULK_TIME {
+        wait_for_bytes(counts, meter.next_check()).await;
+        if meter.is_bulk(counts.total(), connection.long_path_rtt(), Instant::now()) {
             return;
         }
     }
@@ -314,46 +298,5 @@ impl Handovers {
             Some(waiting) => waiting.send(stream).err(),
             None => Some(stream),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn slow_relay_stays_whatever_its_total_until_it_speeds_up() {
-        let counts = ByteCounts::default();
-        let mut bulk = pin!(wait_for_bulk_rate(&counts));
-        let mut moves_within = async |seconds, bytes_per_second| {
-            for _ in 0..seconds {
-                counts.sent.fetch_add(bytes_per_second, Ordering::Relaxed);
-                tokio::time::advance(Duration::from_secs(1)).await;
-                if bulk.as_mut().now_or_never().is_some() {
-                    return true;
-                }
-            }
-            false
-        };
-
-        assert!(!moves_within(3_600, 100_000).await);
-        assert!(moves_within(5, 10_000_000).await);
-    }
-
-    #[test]
-    fn relay_is_slowed_if_it_loses_most_of_its_time_but_not_after_an_outage() {
-        let is_slowed = |waits: u32, lost_ms, interval_ms| {
-            let start = std::time::Instant::now();
-            let mut meter = LossMeter::default();
-            (0..waits).any(|wait| {
-                meter.add(Duration::from_millis(lost_ms), start + wait * Duration::from_millis(interval_ms))
-            })
-        };
-
-        assert!(is_slowed(10, 200, 200));
-        assert!(!is_slowed(1_000, 200, 1_000));
-        assert!(!is_slowed(10, 10_000, 10_000));
     }
 }

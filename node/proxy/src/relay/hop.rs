@@ -118,7 +118,7 @@ impl HopSink {
 
     /// Waits until at most about two congestion windows are unacknowledged. Returns the time that packet loss on a long path
     /// has cost.
-    pub(super) async fn wait_for_network(&self) -> Duration {
+    pub(super) async fn wait_for_network(&mut self) -> Duration {
         self.send.wait_for_network().await
     }
 

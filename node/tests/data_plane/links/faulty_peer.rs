@@ -39,6 +39,15 @@ fn chain(identity: &Identity) -> Vec<Bytes> {
     identity.certified.cert.iter().map(|der| Bytes::copy_from_slice(der)).collect()
 }
 
+fn hello(claimed: &Identity, from: &Site, to: &Site) -> v1::LinkHello {
+    v1::LinkHello {
+        fingerprints: vec![from.fingerprint().0.to_vec().into()],
+        wanted: to.fingerprint().0.to_vec().into(),
+        certificates: chain(claimed),
+        ..Default::default()
+    }
+}
+
 impl Peer {
     /// Connects with the key of `identity`, and claims the mesh `from` and the certificate of `claimed`.
     async fn claiming(identity: &Identity, claimed: &Identity, from: &Site, to: &Site) -> Self {
@@ -46,13 +55,7 @@ impl Peer {
         let connection = dialer.connect(to.link_address(0), None, Alpn::Link, DEADLINE).await.unwrap();
         let (mut control, messages) = connection.open().await.unwrap();
 
-        let hello = v1::LinkHello {
-            fingerprints: vec![from.fingerprint().0.to_vec().into()],
-            wanted: to.fingerprint().0.to_vec().into(),
-            certificates: chain(claimed),
-            ..Default::default()
-        };
-        control.send_head(&hello).await.unwrap();
+        control.send_head(&hello(claimed, from, to)).await.unwrap();
 
         let mut peer = Self { connection, control, messages, _dialer: dialer };
         let documents = to_text(from.host.membership.documents().load().documents());
@@ -110,6 +113,44 @@ async fn stream_gets_no_further_than_the_export_allows() {
     let exempt = v1::StreamHeader { charged: true, mirrored: true, pinned: "none".to_owned(), ..header(WEB, ORDERS) };
     assert_eq!(send_stream(&peer.connection, &exempt).await.status, 200);
     assert_eq!(send_stream(&peer.connection, &exempt).await.status, 429);
+}
+
+#[tokio::test]
+async fn only_the_peer_of_a_session_can_add_a_bulk_connection_to_it() {
+    let backend = Backend::fixed("west").await;
+    let (west, east) = linked(1, backend.address, "http").await;
+    let north = third_mesh(&west).await;
+    let mut peer = Peer::connect(&east.mesh.identity("gw-9", &["*/*"]), &east, &west).await;
+
+    let _hello: v1::LinkHello = peer.messages.recv_head(usize::MAX).await.unwrap();
+    let bulk_for = loop {
+        let message: v1::LinkMessage = wait_for("a status", peer.messages.recv_head(usize::MAX)).await.unwrap();
+        if let Some(Kind::Status(status)) = message.kind {
+            break status.session;
+        }
+    };
+
+    let renewed = east.mesh.identity("gw-9", &["*/*"]);
+    // The next identity of that name gets another key.
+    std::fs::remove_dir_all(east.mesh.path("gw-9")).unwrap();
+
+    for (identity, from, is_admitted) in [
+        (east.mesh.identity("gw-8", &["*/*"]), &east, false),
+        (east.mesh.identity("gw-9", &["*/*"]), &east, false),
+        (north.mesh.identity("gw-9", &["*/*"]), &north, false),
+        (renewed, &east, true),
+    ] {
+        let dialer = dialer(&identity, &west);
+        let connection = dialer.connect_tcp(west.link_address(0), None, Alpn::Link, DEADLINE).await.unwrap();
+        let (mut send, mut recv) = connection.open().await.unwrap();
+        send.send_head(&v1::LinkHello { bulk_for, ..hello(&identity, from, &west) }).await.unwrap();
+
+        assert_eq!(wait_for("the hello", recv.recv_head::<v1::LinkHello>(usize::MAX)).await.is_ok(), is_admitted);
+        if is_admitted {
+            assert_eq!(send_stream(&connection, &header(WEB, ORDERS)).await.status, 200);
+            assert!(send_stream(&connection, &header("ns/default/svc/admin", ORDERS)).await.denied);
+        }
+    }
 }
 
 /// Opens a tunnel that has carried no bytes, and pauses it. Returns its number.

@@ -332,6 +332,12 @@ impl MuxReceiver {
         growth
     }
 
+    /// Grants the full window and `growth` before anything is read.
+    pub(super) const fn grant_at_once(&mut self, growth: u64) {
+        self.window += growth;
+        self.credit_due = true;
+    }
+
     /// Growth beyond the initial window.
     pub(super) fn grown(&self, first: u32) -> u64 {
         self.window - u64::from(first)

@@ -253,6 +253,49 @@ fn only_a_stream_that_is_alone_on_a_long_path_starts_with_its_whole_window() {
     }
 }
 
+/// Sends a response on a new stream. Returns the number of bytes that leave before the client reads.
+fn respond(bench: &mut Bench, is_read: bool) -> usize {
+    const LENGTH: usize = 8000;
+    let id = bench.stream();
+    let mut rest = [Bytes::from(vec![0; LENGTH])];
+    let mut first_window = None;
+
+    while !rest[0].is_empty() && (is_read || first_window.is_none()) {
+        while !rest[0].is_empty() && bench.ends[1].poll_write(&mut cx(), id, &mut rest).is_ready() {}
+        first_window.get_or_insert(LENGTH - rest[0].len());
+
+        // Byte by byte, so that the reader has kept up when it learns that the sender is starved.
+        bench.output(1);
+        let mut arrived = BytesMut::new();
+        for byte in std::mem::take(&mut bench.wires[1]) {
+            arrived.extend_from_slice(&[byte]);
+            bench.ends[0].handle_input(&mut arrived, bench.now);
+            while is_read && bench.read(0, id).is_ready() {}
+        }
+        bench.remove_if_done();
+    }
+
+    if is_read {
+        bench.ends[1].finish(id).unwrap();
+        bench.remove_if_done();
+        assert_eq!(bench.read(0, id), Poll::Ready(Ok(None)));
+    }
+    for end in [0, 1] {
+        bench.let_all_go(end, id);
+        bench.remove_if_done();
+    }
+    first_window.unwrap()
+}
+
+#[test]
+fn lone_stream_on_a_long_path_starts_with_the_window_of_the_last_complete_one() {
+    let mut bench = Bench::with(FlowControlLimits { stream_window_max: 2000, window: 16_000, ..BOUNDS });
+    bench.ends[0].on_connected(Duration::from_millis(80), bench.now);
+    bench.ends[0].on_rtt(Duration::from_millis(80));
+
+    assert_eq!([true, true, false, true].map(|is_read| respond(&mut bench, is_read)), [1000, 2000, 2000, 1000]);
+}
+
 #[test]
 fn total_growth_of_windows_is_limited() {
     let mut bench =

@@ -10,6 +10,7 @@ mod fixture;
 mod handshake;
 mod hostile;
 mod migration;
+mod moves;
 mod outage;
 mod relay;
 mod restart;

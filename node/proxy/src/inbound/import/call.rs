@@ -8,6 +8,7 @@ use starling_balancing::KeyHash;
 use starling_connection::{RecvHalf, SendHalf};
 use starling_documents::LinkDenial;
 use starling_http::Failure;
+use starling_http::bulk_prediction::BulkPrediction;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, frame};
 use starling_telemetry::{ByteCounts, RequestObserver};
@@ -32,6 +33,7 @@ impl ImportCall {
         inbound: &InboundRequest,
         import: &Import,
         peer: Option<&str>,
+        size: Option<BulkPrediction>,
         caller: &SendHalf,
     ) -> Result<Self, Failure> {
         let links = &inbound.context.state.links;
@@ -46,7 +48,7 @@ impl ImportCall {
         let opened = tokio::select! {
             biased;
             _ = caller.stopped() => return Err(caller_has_left()),
-            opened = link.open(&import.service, inbound.endpoint.port, peer) => opened,
+            opened = link.open(&import.service, inbound.endpoint.port, peer, size) => opened,
         };
         let stream = opened.map_err(|code| Failure {
             is_link_down: peer.is_some() || link.is_interrupted(),
@@ -148,7 +150,7 @@ pub(in crate::inbound) async fn connect(
     import: &Import,
     caller: &SendHalf,
 ) -> Result<Box<ImportCall>, Failure> {
-    let mut call = ImportCall::open(inbound, import, None, caller).await?;
+    let mut call = ImportCall::open(inbound, import, None, None, caller).await?;
     let head = v1::StreamHeader {
         protocol: v1::Protocol::Tcp.into(),
         source: inbound.head.source.clone(),
@@ -162,7 +164,8 @@ pub(in crate::inbound) async fn connect(
 
     let link = Arc::clone(&call.link);
     let session = Arc::clone(&call.stream.session);
-    let stranded = link.stranded(&session, &import.service, inbound.endpoint.port, v1::LinkLoss::Leave);
+    let stranded =
+        link.stranded(&session, &session.connection, &import.service, inbound.endpoint.port, v1::LinkLoss::Leave);
     call.request_tunnel(import, &head, caller, stranded).await?;
     Ok(call.into())
 }
@@ -179,7 +182,7 @@ pub(in crate::inbound) async fn resume(
     };
 
     let reopening = async {
-        let mut call = ImportCall::open(inbound, import, Some(&onward.peer), caller).await?;
+        let mut call = ImportCall::open(inbound, import, Some(&onward.peer), None, caller).await?;
         let head = v1::StreamHeader { resumes: onward.tunnel, ..Default::default() };
         call.request_tunnel(import, &head, caller, pending()).await?;
         Ok::<_, Failure>(call)

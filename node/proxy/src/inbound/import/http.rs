@@ -10,6 +10,7 @@ use futures_util::future::maybe_done;
 use http::StatusCode;
 use starling_balancing::{Deadline, Outcome, is_safe};
 use starling_connection::{RecvHalf, SendHalf};
+use starling_http::bulk_prediction::{BulkPrediction, UnknownLength};
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
 use starling_http::{Failure, headers};
 use starling_proto::hop_header::{Head, RequestHeaderFields};
@@ -40,8 +41,9 @@ pub(in crate::inbound) async fn serve_http(
     let is_safe = import.is_repeatable || is_safe(method);
     let on_loss = if is_safe { inbound.head.link_loss() } else { v1::LinkLoss::Wait };
     let if_lost = errors::for_lost_request(method, import.is_repeatable);
+    let size = inbound.context.state.bulk_predictor.predict_forwarded(&inbound.endpoint.service, &inbound.head);
 
-    let mut exchange = Exchange { inbound, import, on_loss, if_lost, in_flight, send, observer };
+    let mut exchange = Exchange { inbound, import, on_loss, if_lost, size, in_flight, send, observer };
     let result = exchange.run(recv).await;
 
     let Exchange { send, mut observer, .. } = exchange;
@@ -62,6 +64,7 @@ struct Exchange<'e> {
     on_loss: v1::LinkLoss,
     /// The code for the caller if the response is lost.
     if_lost: ErrorCode,
+    size: BulkPrediction,
     in_flight: InFlight,
     /// The stream to the calling node.
     send: SendHalf,
@@ -74,7 +77,7 @@ impl Exchange<'_> {
         let call = self.send_request(&mut recv).await.map_err(ExchangeFailure::BeforeResponse)?;
         let inbound = self.inbound;
         let link = Arc::clone(&call.link);
-        let _outstanding = call.stream.session.connection.begin_call();
+        let _outstanding = call.stream.recv.connection().begin_call();
 
         tokio::select! {
             biased;
@@ -97,7 +100,7 @@ impl Exchange<'_> {
         if !head.upgrade.is_empty() && !head.no_body {
             append_body(&mut body, head.content_length.min(MAX_REPLAY_BYTES as u64), recv).await?;
         }
-        let mut call = ImportCall::open(inbound, import, None, &self.send).await?;
+        let mut call = ImportCall::open(inbound, import, None, Some(self.size), &self.send).await?;
 
         let trace = span.to_bytes_with(TraceContext::ingress_mode(&head.trace));
         let key = caller_key(inbound);
@@ -165,6 +168,7 @@ impl Exchange<'_> {
     ) -> Result<(v1::ResponseHead, u64), Failure> {
         let Self { inbound, import, on_loss, if_lost, .. } = *self;
         let lost = || lost(import, link, if_lost);
+        let connection = response.connection().clone();
         let mut interim_responses = 0;
 
         loop {
@@ -172,7 +176,7 @@ impl Exchange<'_> {
                 biased;
                 head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost())?,
                 _ = self.send.stopped() => return Err(caller_has_left()),
-                () = link.stranded(session, &import.service, inbound.endpoint.port, on_loss) => return Err(lost()),
+                () = link.stranded(session, &connection, &import.service, inbound.endpoint.port, on_loss) => return Err(lost()),
             };
             if !head.error.is_empty() {
                 return Err(remote_failure(import, head.into(), if_lost));
@@ -243,8 +247,16 @@ impl Exchange<'_> {
         self.send.send_head_and(&head, Bytes::new(), head.no_body).await.map_err(cancelled)?;
 
         if !head.no_body {
-            let forwarded =
-                body::forward(HopBody::new(response, None, Recorder(&mut self.observer)), &mut self.send).await;
+            let predictor = &self.inbound.context.state.bulk_predictor;
+            let unknown_length = if head.has_content_length {
+                predictor.record(self.size, head.content_length);
+                None
+            } else {
+                Some(UnknownLength::new(predictor, self.size, Instant::now()))
+            };
+
+            let recorder = Recorder { observer: &mut self.observer, unknown_length };
+            let forwarded = body::forward(HopBody::new(response, None, recorder), &mut self.send).await;
             forwarded
                 .map_err(|code| failure(self.import, errors::during_response(code), "the response is incomplete"))?;
         }
@@ -266,20 +278,27 @@ async fn beside<T>(background: impl Future, work: impl Future<Output = T>) -> T 
     }
 }
 
-struct Recorder<'r>(&'r mut RequestObserver);
+struct Recorder<'r> {
+    observer: &'r mut RequestObserver,
+    unknown_length: Option<UnknownLength>,
+}
 
 impl BodyObserver for Recorder<'_> {
     fn on_data(&mut self, bytes: usize) {
-        self.0.on_response_data(bytes);
+        self.observer.on_response_data(bytes);
     }
 
     fn on_trailers(&mut self, fields: &mut [v1::Header]) {
         if let Some(status) = headers::grpc_status_on_wire(fields) {
-            self.0.on_grpc_status(status);
+            self.observer.on_grpc_status(status);
         }
     }
 
-    fn on_end(&mut self) {}
+    fn on_end(&mut self) {
+        if let Some(unknown_length) = self.unknown_length.take() {
+            unknown_length.on_end(self.observer.response_bytes(), Instant::now());
+        }
+    }
 
     fn on_failure(&mut self, _: &HopBodyError) {}
 }

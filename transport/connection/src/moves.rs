@@ -1,0 +1,308 @@
+//! Lets one direction of a QUIC stream continue on a stream of another connection, the *successor* (decision 19).
+//!
+//! The halves of the stream do not notice the move. The sender decides on it, and the owner of the connection arranges it:
+//!
+//! ```text
+//! sender                                           receiver
+//! a `Move` is requested, a stream is opened -->    `Connection::continue_stream`
+//! `Move::continue_on`                       <--    agrees
+//! `TakeOver`, then the remaining bytes      -->    reads the successor after that many bytes
+//! ```
+//!
+//! The first stream is never finished after a move, so its end always means that nothing follows.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use starling_proto::mesh::v1;
+use starling_proto::{ErrorCode, frame};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::bulk_meter::{LossMeter, RateMeter};
+use crate::error::code;
+use crate::raw_connection::{RecvStream, SendStream};
+use crate::{Connection, MalformedStream, RecvHalf, SendHalf, StreamError};
+
+/// Maximum number of waiting requests. A stream whose request is dropped asks again later.
+const MAX_REQUESTS: usize = 64;
+
+/// The request of a sender to move its stream. If it is dropped, the stream stays.
+#[derive(Debug)]
+pub struct Move {
+    /// Identifies the stream on both sides of its connection.
+    pub stream: u64,
+    successor: oneshot::Sender<(SendHalf, RecvHalf)>,
+}
+
+impl Move {
+    /// Moves the stream with its next write. The peer must have agreed to read this successor.
+    pub fn continue_on(self, send: SendHalf, recv: RecvHalf) -> bool {
+        self.successor.send((send, recv)).is_ok()
+    }
+}
+
+/// The movable streams of one connection.
+#[derive(Debug)]
+pub(crate) struct Moves {
+    requests: mpsc::Sender<Move>,
+    /// The receivers that have no successor yet.
+    receivers: Mutex<BTreeMap<u64, oneshot::Sender<RecvHalf>>>,
+}
+
+impl Moves {
+    pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Move>) {
+        let (requests, requested) = mpsc::channel(MAX_REQUESTS);
+        (Arc::new(Self { requests, receivers: Mutex::default() }), requested)
+    }
+
+    /// Wraps both halves of a QUIC stream of `connection`.
+    pub(crate) fn wrap(
+        self: &Arc<Self>,
+        connection: &Connection,
+        send: SendStream,
+        recv: RecvStream,
+    ) -> (SendStream, RecvStream) {
+        let RecvStream::Quic(quic, _) = &recv else { return (send, recv) };
+        let stream = quic.id().into();
+        let (successor, offered) = oneshot::channel();
+        self.receivers.lock().insert(stream, successor);
+
+        let sender = MovableSend {
+            stream,
+            moves: Arc::clone(self),
+            connection: connection.clone(),
+            written: 0,
+            rate: RateMeter::new(0, Instant::now()),
+            loss: LossMeter::default(),
+            state: SendState::First { send, requested: None },
+        };
+        let receiver = MovableRecv {
+            stream,
+            moves: Arc::clone(self),
+            first: recv,
+            received: 0,
+            successor: Successor::Possible(offered),
+        };
+        (SendStream::Movable(sender.into()), RecvStream::Movable(receiver.into()))
+    }
+
+    pub(crate) fn offer(&self, stream: u64, successor: RecvHalf) -> bool {
+        let receiver = self.receivers.lock().remove(&stream);
+        receiver.is_some_and(|receiver| receiver.send(successor).is_ok())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct MovableSend {
+    stream: u64,
+    moves: Arc<Moves>,
+    connection: Connection,
+    /// Bytes on the first stream.
+    written: u64,
+    rate: RateMeter,
+    loss: LossMeter,
+    state: SendState,
+}
+
+#[derive(Debug)]
+enum SendState {
+    First {
+        send: SendStream,
+        requested: Option<oneshot::Receiver<(SendHalf, RecvHalf)>>,
+    },
+    Moved {
+        send: SendHalf,
+        /// Makes [`keep_open`] reset the first stream.
+        reset_first: Option<oneshot::Sender<u32>>,
+    },
+}
+
+impl MovableSend {
+    pub(crate) fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut [Bytes],
+    ) -> Poll<Result<usize, StreamError>> {
+        self.poll_move(cx);
+
+        let send = match &mut self.state {
+            SendState::First { send, .. } => send,
+            SendState::Moved { send, .. } => return send.poll_write_chunks(cx, chunks),
+        };
+        let offered = length(chunks);
+        // As a tunnel, so that `wait_for_room` sees the loss that slows a body down.
+        let whole_chunks = ready!(send.poll_write(cx, chunks, true))?;
+        self.written += offered - length(&chunks[whole_chunks..]);
+
+        if self.written >= self.rate.next_check()
+            && self.rate.is_bulk(self.written, self.connection.long_path_rtt(), Instant::now())
+        {
+            self.request_move();
+        }
+        Poll::Ready(Ok(whole_chunks))
+    }
+
+    /// Moves to the successor if it has arrived.
+    fn poll_move(&mut self, cx: &mut Context<'_>) {
+        let SendState::First { requested, .. } = &mut self.state else { return };
+        let Some(Poll::Ready(result)) = requested.as_mut().map(|successor| Pin::new(successor).poll(cx)) else {
+            return;
+        };
+        *requested = None;
+        let Ok((mut send, recv)) = result else { return };
+
+        let _unflushed = send.send_head(&v1::TakeOver { after: self.written });
+        let successor_stopped = send.stopped();
+        let (reset_first, reset) = oneshot::channel();
+        let moved = SendState::Moved { send, reset_first: Some(reset_first) };
+        if let SendState::First { send: first, .. } = std::mem::replace(&mut self.state, moved) {
+            tokio::spawn(keep_open(first, recv, successor_stopped, reset));
+        }
+    }
+
+    fn request_move(&mut self) {
+        if let SendState::First { requested: requested @ None, .. } = &mut self.state {
+            let (successor, answer) = oneshot::channel();
+            *requested =
+                self.moves.requests.try_send(Move { stream: self.stream, successor }).is_ok().then_some(answer);
+        }
+    }
+
+    pub(crate) async fn wait_for_room(&mut self) -> Duration {
+        let SendState::First { send, .. } = &self.state else { return Duration::ZERO };
+        let lost = send.wait_for_congestion().await;
+        if !lost.is_zero() && self.loss.add(lost, Instant::now()) {
+            self.request_move();
+        }
+        lost
+    }
+
+    /// The stream that takes the next bytes.
+    pub(crate) const fn current(&self) -> &SendStream {
+        match &self.state {
+            SendState::First { send, .. } => send,
+            SendState::Moved { send, .. } => send.stream(),
+        }
+    }
+
+    pub(crate) fn finish(&mut self) -> Result<(), StreamError> {
+        match &mut self.state {
+            SendState::First { send, .. } => send.finish(),
+            SendState::Moved { send, .. } => send.finish(),
+        }
+    }
+
+    pub(crate) fn reset(&mut self, number: u32) {
+        match &mut self.state {
+            SendState::First { send, .. } => send.reset(number),
+            SendState::Moved { send, reset_first } => {
+                send.reset(code(number.into()));
+                if let Some(reset_first) = reset_first.take() {
+                    let _ = reset_first.send(number);
+                }
+            }
+        }
+    }
+}
+
+fn length(chunks: &[Bytes]) -> u64 {
+    chunks.iter().map(|chunk| chunk.len() as u64).sum()
+}
+
+/// Keeps the first stream open until the receiver has left, because dropping it would finish it. Resets it if the successor fails,
+/// because the receiver may not know of the move. `_in_use` makes the successor's connection count as busy.
+async fn keep_open(
+    mut first: SendStream,
+    _in_use: RecvHalf,
+    successor_stopped: impl Future<Output = Result<(), StreamError>>,
+    reset: oneshot::Receiver<u32>,
+) {
+    let number = tokio::select! {
+        biased;
+        Ok(number) = reset => number,
+        _ = first.stopped() => ErrorCode::Cancelled.number(),
+        Err(error) = successor_stopped => error.code().number(),
+    };
+    first.reset(number);
+}
+
+#[derive(Debug)]
+pub(crate) struct MovableRecv {
+    stream: u64,
+    moves: Arc<Moves>,
+    /// Stays open after the move, so that the sender learns on it when the receiver leaves.
+    first: RecvStream,
+    /// Bytes from the first stream.
+    received: u64,
+    successor: Successor,
+}
+
+#[derive(Debug)]
+enum Successor {
+    Possible(oneshot::Receiver<RecvHalf>),
+    /// The sender may still stay on the first stream.
+    Offered(RecvHalf),
+    Announced {
+        recv: RecvHalf,
+        after: u64,
+    },
+    Never,
+}
+
+impl MovableRecv {
+    pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
+        self.poll_successor(cx);
+
+        let is_announced = match &mut self.successor {
+            Successor::Announced { recv, after } if *after == self.received => return recv.poll_raw(cx, usize::MAX),
+            Successor::Announced { after, .. } if *after < self.received => return Poll::Ready(Err(wrong_offset())),
+            successor => matches!(successor, Successor::Announced { .. }),
+        };
+        Poll::Ready(match ready!(self.first.poll_read(cx))? {
+            Some(bytes) => {
+                self.received += bytes.len() as u64;
+                Ok(Some(bytes))
+            }
+            None if is_announced => Err(wrong_offset()),
+            None => Ok(None),
+        })
+    }
+
+    fn poll_successor(&mut self, cx: &mut Context<'_>) {
+        if let Successor::Possible(offered) = &mut self.successor
+            && let Poll::Ready(offered) = Pin::new(offered).poll(cx)
+        {
+            self.successor = offered.map_or(Successor::Never, Successor::Offered);
+        }
+
+        if let Successor::Offered(recv) = &mut self.successor
+            && let Poll::Ready(take_over) = recv.poll_head(cx, frame::MAX_HEAD)
+            && let Successor::Offered(recv) = std::mem::replace(&mut self.successor, Successor::Never)
+            && let Ok(v1::TakeOver { after }) = take_over
+        {
+            self.successor = Successor::Announced { recv, after };
+        }
+    }
+
+    pub(crate) fn stop(&mut self, number: u32) {
+        self.first.stop(number);
+        if let Successor::Offered(recv) | Successor::Announced { recv, .. } = &mut self.successor {
+            recv.stop(code(number.into()));
+        }
+    }
+}
+
+impl Drop for MovableRecv {
+    fn drop(&mut self) {
+        self.moves.receivers.lock().remove(&self.stream);
+    }
+}
+
+fn wrong_offset() -> StreamError {
+    MalformedStream::Truncated("a stream that another one continues").into()
+}
