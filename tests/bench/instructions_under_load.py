@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Counts the instructions and cache misses of one request through two proxies, at 32 connections, for Starling and HAProxy with HTTP/2 and TLS.
+"""Counts the instructions and cache misses of one request through two proxies, 32 at a time, for Starling and HAProxy with HTTP/2 and TLS.
 
 Each proxy has one worker thread, and writes no access log. Callgrind counts that thread in user space. Starling's main thread is left out:
 its gossip goes by time, which passes slowly under Callgrind. The caches are simulated, so the misses are the same on every processor.
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from agents import Agents, free_port, give_up, listener, offer
 
-CONNECTIONS = 32
+CONCURRENCY = 32
 WARM_UP_REQUESTS = 2_000
 REQUESTS = 8_000
 START_TIMEOUT_SECS = 60
@@ -66,8 +66,8 @@ def callgrind(profile: Path) -> list[str]:
 
 
 @contextlib.contextmanager
-def backend(work: Path) -> Iterator[tuple[int, int]]:
-    """Runs nginx, and yields its ports for HTTP/1.1 and gRPC."""
+def backend(work: Path, grpc_program: Path) -> Iterator[tuple[int, int]]:
+    """Runs nginx and the gRPC server, and yields their ports."""
     http_port = free_port()
     grpc_port = free_port()
     (work / "message").write_bytes(GRPC_MESSAGE)
@@ -85,17 +85,9 @@ def backend(work: Path) -> Iterator[tuple[int, int]]:
             scgi_temp_path {work};
             uwsgi_temp_path {work};
             server {{ listen 127.0.0.1:{http_port}; return 200 "{BODY}"; }}
-            server {{
-                listen 127.0.0.1:{grpc_port} http2;
-                default_type application/grpc;
-                add_trailer grpc-status 0;
-                root {work};
-                # nginx refuses a POST to a file.
-                error_page 405 =200 $uri;
-            }}
         }}
     """)
-    with running("nginx", "-e", "stderr", "-c", work / "nginx.conf"):
+    with running("nginx", "-e", "stderr", "-c", work / "nginx.conf"), running(grpc_program, "serve", f"127.0.0.1:{grpc_port}"):
         yield http_port, grpc_port
 
 
@@ -141,12 +133,12 @@ def haproxy(work: Path, backend_ports: tuple[int, int]) -> Iterator[Pair]:
 def send(pair: Pair, workload: str, requests: int, work: Path) -> bool:
     """Returns whether all requests have succeeded."""
     if workload == "grpc":
-        target = ["--data", str(work / "message"), f"http://127.0.0.1:{pair.grpc_port}/message"]
+        target = ["-c1", f"-m{CONCURRENCY}", "--data", str(work / "message"), f"http://127.0.0.1:{pair.grpc_port}/bench.Echo/Call"]
     else:
-        target = ["--h1", f"http://127.0.0.1:{pair.http_port}/item/7"]
+        target = ["--h1", f"-c{CONCURRENCY}", f"http://127.0.0.1:{pair.http_port}/item/7"]
 
     headers = [f"--header={header}" for header in WORKLOADS[workload]]
-    report = subprocess.run(["h2load", f"-c{CONNECTIONS}", f"-n{requests}", *headers, *target], capture_output=True, text=True, check=False).stdout
+    report = subprocess.run(["h2load", f"-n{requests}", *headers, *target], capture_output=True, text=True, check=False).stdout
 
     # h2load misses the status of a response without a reason phrase, as HAProxy sends it.
     return f"({requests * len(GRPC_MESSAGE if workload == 'grpc' else BODY)}) data" in report
@@ -167,7 +159,7 @@ def measure(pair: Pair, workloads: Sequence[str], work: Path, kept: Path | None)
 
         # Valgrind first translates all code anew, which may delay a request beyond its deadline.
         control(pair, "--instr=on")
-        send(pair, workload, 10 * CONNECTIONS, work)
+        send(pair, workload, 10 * CONCURRENCY, work)
         control(pair, "--zero")
         if not send(pair, workload, REQUESTS, work):
             give_up(f"{workload}: a request failed")
@@ -203,13 +195,14 @@ def events(profile: Path) -> Counter[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("starling")
+    parser.add_argument("grpc", type=Path, help="the program of tests/bench/grpc")
     parser.add_argument("--workload", action="append", choices=WORKLOADS, help="repeatable; all by default")
     parser.add_argument("--only", choices=["starling", "haproxy"])
     parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the profiles there, for callgrind_annotate")
     options = parser.parse_args()
     workloads = options.workload or list(WORKLOADS)
 
-    with Agents(options.starling) as agents, backend(agents.work) as ports:
+    with Agents(options.starling) as agents, backend(agents.work, options.grpc.resolve()) as ports:
         if options.only != "haproxy":
             with starling(agents, ports) as pair:
                 measure(pair, workloads, agents.work, options.keep)

@@ -53,7 +53,7 @@ def ancestors(pid: int, table: dict[int, Process]) -> set[int]:
 
 
 def memory_kib(roots: list[int], field: str) -> int:
-    """Sums `Rss` or `Pss` over the processes and their descendants."""
+    """Sums a field of `smaps_rollup` over the processes and their descendants."""
     table = processes()
     rollups = "".join(read_proc(pid, "smaps_rollup") for root in roots for pid in tree(root, table))
     return sum(map(int, re.findall(rf"^{field}:\s+(\d+)", rollups, re.MULTILINE)))

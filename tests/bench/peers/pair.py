@@ -165,6 +165,7 @@ class Pair:
         until(f"{entry} reaches the backend (see {self.log_path('*')})", responds, timeout=START_TIMEOUT_SECS)
 
     def memory_mib(self) -> dict[str, float]:
-        """Resident and proportional set size of both proxies together."""
+        """The memory of both proxies together. Private memory is what the kernel cannot reclaim without swap."""
         pids = [pid for name, pid in self.groups.items() if name in ("A", "B")]
-        return {"rss_mib": accounting.memory_kib(pids, "Rss") / 1024, "pss_mib": accounting.memory_kib(pids, "Pss") / 1024}
+        fields = {"rss_mib": "Rss", "pss_mib": "Pss", "private_mib": "Pss_Anon"}
+        return {name: accounting.memory_kib(pids, field) / 1024 for name, field in fields.items()}

@@ -25,6 +25,7 @@ MEASURES = {
     "gbps": "Gbit/s",
     "rss_mib": "resident MiB",
     "pss_mib": "proportional MiB",
+    "private_mib": "private MiB",
 }
 COUNTS = {"errors": "errors", "contended": "rounds contended", "failed": "rounds failed"}
 SETTLE_SECS = 1
