@@ -10,6 +10,7 @@ use prost::Message;
 use starling_connection::{Connection, RecvHalf, SendHalf, StreamError};
 use starling_gossip::catalog::wire;
 use starling_gossip::{Engine, Input, Refusal};
+use starling_host::task::spawn;
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
 use starling_proto::{ErrorCode, MEMBER_LIMIT, NodeId, SpiffeId};
 use tokio::sync::{Semaphore, mpsc};
@@ -141,7 +142,7 @@ impl ControlServer {
             let Some((send, recv)) = connection.accept().await else { return };
             let this = Arc::clone(self);
             let from = connection.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 let Ok(_global_permit) = this.request_permits.acquire().await else { return };
                 this.touch(&from);
                 this.with_timeout(this.respond(&from, send, recv)).await;
@@ -157,7 +158,7 @@ impl ControlServer {
             let Some(recv) = connection.accept_uni().await else { return };
             let this = Arc::clone(self);
             let from = connection.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 let Ok(_global_permit) = this.message_permits.acquire().await else { return };
                 this.touch(&from);
                 this.with_timeout(this.receive_message(&from, recv)).await;

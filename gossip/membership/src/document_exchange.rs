@@ -9,6 +9,7 @@ use std::sync::Arc;
 use starling_connection::ConnectError;
 use starling_documents::{Document, Hash, Page, Revocation, Store};
 use starling_gossip::Input;
+use starling_host::task::spawn;
 use starling_identity::Refusal;
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1::{
@@ -86,7 +87,7 @@ pub(crate) fn confirm_documents(shared: &Arc<Shared>, at: SocketAddr) {
     }
 
     let shared = Arc::clone(shared);
-    tokio::spawn(async move {
+    spawn(async move {
         let exchanged = exchange_documents(&shared, at).await;
         // Versions without documents do not know the request.
         if matches!(exchanged, Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST) {
@@ -141,7 +142,7 @@ pub(crate) fn on_refused_authority(shared: &Arc<Shared>, at: SocketAddr, error: 
     }
 
     let shared = Arc::clone(shared);
-    tokio::spawn(async move {
+    spawn(async move {
         match exchange_mesh_documents(&shared, at, fingerprint).await {
             Ok(true) => shared.pool.reset_backoff(at),
             Ok(false) => {}

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_documents::{Document, DocumentError, DocumentName, Hash, PublicKey, Store};
+use starling_host::task::spawn;
 use starling_identity::{Identity, IdentityStore, Trust};
 use starling_proto::mesh::v1::SignedDocument;
 use starling_proto::{NodeId, clock};
@@ -105,7 +106,7 @@ impl Documents {
         let lost = Arc::<Mutex<Vec<LostVersion>>>::default();
 
         let keeper = Keeper { store, path, identity, counters, commands, published, lost: Arc::clone(&lost) };
-        tokio::spawn(keeper.run(queue));
+        spawn(keeper.run(queue));
         Self { current, changes, confirmed: watch::Sender::new(false), trials, lost }
     }
 

@@ -12,6 +12,7 @@ use starling_gossip::{
     BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, PreviousCatalog,
     RefusedCredential, SigningKey, SnapshotMember, VerifiedCredential as Verified, View,
 };
+use starling_host::task::spawn;
 use starling_identity::{Identity, IdentityStore};
 use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
 use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName, SpiffeId, clock};
@@ -125,7 +126,7 @@ impl Membership {
         let previous_members = PreviousMembers::new(stored.members, stored.records, this);
         let has_previous_members = previous_members.addresses().next().is_some();
         let views = Driver::start(config, engine, socket, command_queues, Arc::clone(&shared), data, previous_members);
-        tokio::spawn(handle_dial_events(dial_events, Arc::clone(&server), Arc::clone(&shared)));
+        spawn(handle_dial_events(dial_events, Arc::clone(&server), Arc::clone(&shared)));
 
         let tokens = TokenExchange::new(&shared, token_uses);
         let propagation = Propagation::new(&shared);

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use starling_connection::ConnectError;
 use starling_gossip::{Engine, Refusal as JoinRefusal, SeedOutcome, Seeds};
+use starling_host::task::spawn;
 use starling_identity::{Refusal, RefusedCertificate};
 use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{NodeId, Seed};
@@ -79,7 +80,7 @@ impl Joins {
 
         for seed in self.seeds.poll_due(now) {
             let joiner = Arc::clone(&self.joiner);
-            tokio::spawn(async move {
+            spawn(async move {
                 let outcome = joiner.join_seed(&seed).await;
                 joiner.shared.peers.report(Command::SeedFinished { seed, outcome }).await;
             });
@@ -113,7 +114,7 @@ impl Joins {
         }
 
         let joiner = Arc::clone(&self.joiner);
-        tokio::spawn(async move {
+        spawn(async move {
             match joiner.join(at, node).await {
                 Ok(()) => joiner.on_admitted(&at, at),
                 Err(error) => {
@@ -134,7 +135,7 @@ impl Joins {
 
         for ((node, at), delay) in members.into_iter().zip(delays) {
             let joiner = Arc::clone(&self.joiner);
-            tokio::spawn(async move {
+            spawn(async move {
                 tokio::time::sleep(delay).await;
                 if joiner.join(at, Some(node)).await.is_ok() {
                     joiner.shared.pool.tunnels.on_joined(node);
@@ -159,7 +160,7 @@ impl Joins {
                 }
             }
         };
-        tokio::spawn(stop.run_until_cancelled_owned(reopen));
+        spawn(stop.run_until_cancelled_owned(reopen));
     }
 
     pub(crate) fn on_member_finished(&mut self, at: SocketAddr) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use starling_connection::{Connection, StreamError};
 use starling_identity::PeerIdentity;
 use starling_proto::NodeId;
@@ -54,7 +55,7 @@ impl Peers {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        self.runtime.spawn(task(Arc::clone(self)));
+        self.runtime.spawn(task(Arc::clone(self)).boxed());
     }
 
     /// Sends a result to the driver.

@@ -27,6 +27,7 @@ use starling_admin::{
 use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
 use starling_history::{Dimension, NodeBreakdown, Span, VersionPaths};
+use starling_host::task::spawn;
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, Generation, ServiceName};
@@ -588,7 +589,7 @@ impl AdminThread {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let until = stop.clone();
         let serve = async move {
-            let background = tokio::spawn(background);
+            let background = spawn(background);
             let answer = async {
                 if let Err(error) = server.serve(Arc::clone(&source) as _, control.stop.clone()).await {
                     tracing::error!(%error, "the admin API has stopped");

@@ -7,6 +7,7 @@ use starling_config::Config;
 use starling_connection::{ConnectionPool, Incoming, Limits, Tls};
 use starling_gossip::{Member, State, View};
 use starling_host::fd_limit;
+use starling_host::task::spawn;
 use starling_link::Gateway;
 use starling_membership::{EnrollmentServer, Membership};
 use starling_proto::{Liveness, NodeStatus, ServiceDirectory};
@@ -109,7 +110,7 @@ fn events(membership: &Membership, enrollment: &Arc<EnrollmentServer>) -> Member
 /// Converts each membership view into the directory of the proxy. Ignores views that do not change it.
 fn follow_directory(mut views: watch::Receiver<Arc<View>>) -> watch::Receiver<Arc<ServiceDirectory>> {
     let (sender, directory) = watch::channel(Arc::new(directory(&views.borrow_and_update())));
-    tokio::spawn(async move {
+    spawn(async move {
         while views.changed().await.is_ok() {
             let newer = self::directory(&views.borrow_and_update());
             if **sender.borrow() != newer {

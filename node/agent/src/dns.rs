@@ -18,6 +18,7 @@ use starling_host::dns::{
 };
 use starling_host::fd_store::FdStore;
 use starling_host::loopback::listen_hint;
+use starling_host::task::spawn;
 use starling_proto::Protocol;
 use starling_proxy::shard::{UdpSocketConfig, VipConnection};
 use tokio::sync::mpsc;
@@ -204,7 +205,7 @@ impl DnsServers {
         let range = state.discovery.vips.range();
         for namespace in self.namespaces {
             add_filter(namespace.netns.run(move || SynFilter::open(range)).flatten());
-            tokio::spawn(namespace.serve(Arc::clone(&state.discovery), udp.clone()));
+            spawn(namespace.serve(Arc::clone(&state.discovery), udp.clone()));
         }
         if self.is_off {
             proxy.discovery.vips.assign_without_lookups();
@@ -215,7 +216,7 @@ impl DnsServers {
             while_active(Box::pin(vips.serve(self.requests)));
         }
 
-        tokio::spawn(mark_complete(Arc::clone(state)));
+        spawn(mark_complete(Arc::clone(state)));
         if self.is_only_server {
             status.skip_lookups();
         }
@@ -310,6 +311,6 @@ fn register_ports(bound: &BoundSockets, config: &Config, has_reserved_dns: bool,
 
     let registrars: Vec<_> = registrars.into_iter().flatten().collect();
     if !registrars.is_empty() {
-        tokio::spawn(traffic_capture::keep_configured_ports(registrars, listen.port()));
+        spawn(traffic_capture::keep_configured_ports(registrars, listen.port()));
     }
 }

@@ -13,6 +13,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use prost::Message;
 use starling_host::accept::next_connection;
+use starling_host::task::spawn;
 use starling_identity::IdentityStore;
 use starling_proto::{ErrorCode, ServiceName};
 use starling_quota::{Descriptor, Per, Quotas, Status};
@@ -153,7 +154,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let stream = next_connection(&listener, "the rate limit service").await;
         let shared = Arc::clone(&shared);
-        tokio::spawn(async move { (serve_connection(stream, shared).await, permit) });
+        spawn(async move { (serve_connection(stream, shared).await, permit) });
     }
 }
 
@@ -167,7 +168,7 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> Option<()> 
         let (request, respond) = timeout(IDLE_TIMEOUT, connection.accept()).await.ok()??.ok()?;
         let shared = Arc::clone(&shared);
         let permit = Arc::clone(&shared.calls).try_acquire_owned();
-        tokio::spawn(async move {
+        spawn(async move {
             let result = match permit {
                 Ok(_permit) => call(&shared, request).await,
                 Err(_) => Err((RESOURCE_EXHAUSTED, "too many calls at once".to_owned())),

@@ -17,6 +17,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_config::{Config, Service};
 use starling_gossip::{Member, View};
 use starling_history::{EndpointId, Event, EventKind, Frame, HOUR, SpanRef};
+use starling_host::task::spawn;
 use starling_logs::{Logs, ServiceLog, Source};
 use starling_membership::Membership;
 use starling_proto::{MeshName, ServiceName, clock};
@@ -223,7 +224,7 @@ impl Recorder {
         let logs = [&sources.of_programs[..], &sources.of_containers].concat();
         let previous = sources.update.take();
 
-        sources.update = Some(tokio::spawn(async move {
+        sources.update = Some(spawn(async move {
             if let Some(previous) = previous {
                 let _ = previous.await;
             }

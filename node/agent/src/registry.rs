@@ -31,6 +31,7 @@ pub(crate) use source::Update;
 use starling_admin::ChangeReport;
 use starling_config::Node;
 use starling_host::state_file::DamagedFiles;
+use starling_host::task::spawn;
 use starling_membership::Membership;
 use starling_proto::departure::INSTANCE_TTL;
 use starling_proto::{CONTAINER_LABEL, Endpoint, MeshName, POD_SUFFIX, Port, Protocol, ServiceName};
@@ -305,7 +306,7 @@ impl Registry {
     fn forget_later(&self, removed: Vec<Arc<LocalEndpoint>>) {
         for endpoint in removed {
             let proxy = Arc::clone(&self.proxy);
-            tokio::spawn(async move {
+            spawn(async move {
                 // Keep the removed endpoint for a while, because callers with an outdated view still send requests to it.
                 tokio::time::sleep(INSTANCE_TTL).await;
                 proxy.inbound.services.forget(&endpoint);

@@ -18,6 +18,7 @@ use starling_config::{Acme, Config};
 use starling_connection::edge::{EdgeProtocol, EdgeServer};
 use starling_history::EventKind;
 use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
+use starling_host::task::spawn;
 use starling_proto::{ServiceName, Services, is_public_name};
 use starling_proxy::ProxyState;
 use tokio_util::task::AbortOnDropHandle;
@@ -213,7 +214,7 @@ impl Sites {
         for running in self.renewals.values_mut().filter(|running| running.task.is_none()) {
             let renewal = Arc::clone(&running.renewal);
             let ingress = PeeredIngress(Arc::clone(state));
-            running.task = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            running.task = Some(AbortOnDropHandle::new(spawn(async move {
                 // The peers must be known before the first challenge.
                 ingress.0.ready().await;
                 renewal.run(&ingress).await;

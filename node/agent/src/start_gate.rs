@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_documents::Store;
+use starling_host::task::spawn;
 use starling_proto::atomic_file;
 use tokio::sync::watch;
 
@@ -39,7 +40,7 @@ pub(crate) fn open_when_current(state: &State, registry: Registry, mut in_effect
         gate.open_for_own();
     }
 
-    tokio::spawn(async move {
+    spawn(async move {
         let is_confirmed = tokio::time::timeout(POLICY_TIMEOUT, documents.confirmed()).await.is_ok();
         if !is_confirmed && gate.is_locked() {
             tracing::warn!("this node refuses calls until a member has sent it the mesh's policies");

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_host::capture::{SynFilter, SynVerdict};
+use starling_host::task::spawn;
 use starling_proto::NodeId;
 use starling_proxy::{Discovery, ProxyState};
 use tokio_util::sync::CancellationToken;
@@ -46,7 +47,7 @@ impl SynFilters {
 
         let this = Self(filters);
         let follow = proxy.drain.clone().while_active(this.clone().follow(Arc::clone(discovery)));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(follow));
+        spawn(stop.clone().run_until_cancelled_owned(follow));
         this
     }
 
@@ -58,7 +59,7 @@ impl SynFilters {
         filters.namespaces.push(Arc::clone(&filter));
 
         let filters = Arc::clone(&self.0);
-        tokio::spawn(async move {
+        spawn(async move {
             stop.cancelled().await;
             filters.lock().namespaces.retain(|other| !Arc::ptr_eq(other, &filter));
         });

@@ -18,6 +18,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_connection::SharedPort;
 use starling_connection::drain::DrainSignal;
+use starling_host::task::spawn;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -86,7 +87,7 @@ impl Takeover {
         }
 
         let this = Arc::clone(&takeover);
-        crate::task::spawn(async move {
+        spawn(async move {
             if is_served {
                 this.succeed(predecessors).await;
             }

@@ -11,6 +11,7 @@ use starling_balancing as routing;
 use starling_documents::{DocumentName, HomeDocument, MESH_KIND, Store, TrialDocument};
 use starling_gossip::BreakerEvent;
 use starling_history::{EndpointId, EventKind};
+use starling_host::task::spawn;
 use starling_membership::Membership;
 use starling_policy::{AuthorizationPolicy, Policies};
 use starling_proto::mesh::v1;
@@ -138,7 +139,7 @@ pub(crate) async fn start_policies(proxy: &Arc<ProxyState>, membership: &Members
     log_trial_changes(&[], &used);
 
     let (applied, in_effect) = watch::channel(store);
-    tokio::spawn(follow_policies(Arc::clone(proxy), membership.clone(), documents, applied, used));
+    spawn(follow_policies(Arc::clone(proxy), membership.clone(), documents, applied, used));
     in_effect
 }
 

@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 use starling_host::capture::{self, ListenerChanges, MAX_LISTENERS, Registrar, VirtualIpListeners};
 use starling_host::dns::{ListenerRequest, OnDemandListeners};
 use starling_host::fd_store::FdStore;
+use starling_host::task::spawn;
 use starling_host::{dial, fd_limit};
 use starling_proto::{InstanceName, MeshName, Port, Protocol, ServiceName};
 use starling_proxy::ProxyState;
@@ -190,7 +191,7 @@ impl Vips {
         FdStore::keep(changes.opened.iter().map(|(address, listener)| ((*address).into(), listener)));
         for (address, listener) in changes.opened {
             let task = accept(listener, address, Arc::clone(&self.senders), Arc::clone(&self.proxy));
-            self.accepting.insert(address, tokio::spawn(task).abort_handle());
+            self.accepting.insert(address, spawn(task).abort_handle());
         }
         self.udp.update(&udp.addresses, udp_redirected);
 

@@ -15,6 +15,7 @@ use starling_host::capture::{PodRules, PodSockets};
 use starling_host::dns::{DnsServer, OutsideNames, Zone};
 use starling_host::netns::Netns;
 use starling_host::state_file::DamagedFiles;
+use starling_host::task::spawn;
 use starling_proto::{Endpoint, Homes, LinkName, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
 use starling_proxy::shard::BoundListener;
@@ -128,7 +129,7 @@ impl Workloads {
         let zone = self.zone()?.with_aliases(aliases);
         for socket in &sockets.dns {
             let server = DnsServer::for_pod(socket.try_clone()?, netns, zone.clone(), &self.dns.pod_counts).await?;
-            tokio::spawn(self.state.proxy.drain.clone().while_active(server.run(stop.clone())));
+            spawn(self.state.proxy.drain.clone().while_active(server.run(stop.clone())));
         }
 
         let listener = ListenerConfig {
@@ -155,7 +156,7 @@ impl Workloads {
         for socket in &sockets.dns {
             let server = DnsServer::for_container(socket.try_clone()?, zone.clone(), Arc::clone(&self.dns.pod_counts))?;
             let serve = self.state.proxy.drain.clone().while_active(server);
-            tokio::spawn(stop.clone().run_until_cancelled_owned(serve));
+            spawn(stop.clone().run_until_cancelled_owned(serve));
         }
 
         let listener = ListenerConfig {

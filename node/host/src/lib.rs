@@ -14,6 +14,7 @@
 //! - [`container_bridge`]: listeners that only this host and its containers reach
 //! - [`packet_socket`]: whole Ethernet frames
 //! - [`state_file`]: JSON files that keep state across a restart
+//! - [`task`]: background tasks that share their code
 //! - [`memory`]: the memory limit, freed memory and core files
 
 pub mod accept;
@@ -38,3 +39,4 @@ pub mod service_manager;
 pub mod sock_diag;
 mod stable_hash;
 pub mod state_file;
+pub mod task;

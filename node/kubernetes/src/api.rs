@@ -11,6 +11,7 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::runtime::watcher::{self, Event, ListSemantic};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use starling_host::task::spawn;
 use starling_proto::size_factor;
 use tokio::sync::{OnceCell, watch};
 
@@ -220,7 +221,7 @@ where
             }
         }
     };
-    tokio::spawn(follow);
+    spawn(follow);
     receiver
 }
 

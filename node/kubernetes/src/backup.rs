@@ -16,6 +16,7 @@ use kube::api::{DynamicObject, Patch, PatchParams};
 use serde::Deserialize;
 use serde_json::json;
 use starling_agent::{CheckReport, Node, Workloads};
+use starling_host::task::spawn;
 use starling_membership::{Documents, hosts_backup, restore_backup};
 
 use crate::api::{self, Cluster, SECRET};
@@ -92,7 +93,7 @@ impl Backup {
         let cluster = Cluster::connect()?;
         let api = cluster.api(SECRET, Some(cluster.namespace()));
 
-        tokio::spawn(Box::pin(self.follow(api, node.membership().documents().clone(), node.workloads().clone())));
+        spawn(self.follow(api, node.membership().documents().clone(), node.workloads().clone()));
         Ok(())
     }
 

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use starling_host::accept::next_connection;
 use starling_host::capture::agent_name;
+use starling_host::task::spawn;
 use starling_proto::MeshName;
 
 use self::listeners::Listeners;
@@ -117,7 +118,7 @@ pub async fn run(suffix: &str, terminated: impl Future<Output = ()>) -> anyhow::
 
 async fn accept_probes() -> anyhow::Result<()> {
     let listener = listen(READY_PORT).await.with_context(|| format!("cannot listen on port {READY_PORT}"))?;
-    tokio::spawn(async move {
+    spawn(async move {
         loop {
             next_connection(&listener, "the gateway").await;
         }

@@ -16,6 +16,7 @@ use serde_json::Value;
 use starling_host::capture::PodSockets;
 use starling_host::fd_passing;
 use starling_host::parcel::Parcel;
+use starling_host::task::spawn;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -112,7 +113,7 @@ pub(crate) fn listen(dir: &Path) -> io::Result<mpsc::Receiver<(Request, Client)>
     let listener = UnixListener::bind(path)?;
 
     let (sender, receiver) = mpsc::channel(16);
-    tokio::spawn(async move {
+    spawn(async move {
         loop {
             let stream = tokio::select! {
                 Ok((stream, _)) = listener.accept() => stream,
@@ -122,7 +123,7 @@ pub(crate) fn listen(dir: &Path) -> io::Result<mpsc::Receiver<(Request, Client)>
             };
 
             let sender = sender.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 match tokio::time::timeout(TIMEOUT, receive(stream)).await {
                     Ok(Ok(received)) => {
                         let _ = sender.send(received).await;

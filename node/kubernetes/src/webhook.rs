@@ -29,6 +29,7 @@ use kube::api::{DynamicObject, PostParams};
 use serde_json::Value;
 use starling_connection::edge::{EdgeProtocol, EdgeServer};
 use starling_host::accept::next_connection;
+use starling_host::task::spawn;
 use starling_identity::{ca, certificate_end};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -83,15 +84,15 @@ pub async fn run(sidecar: Sidecar, port: u16, settings: Settings, startup_taint:
     let injector = Arc::new(Injector { cluster: cluster.clone(), sidecar, services, ingress });
     let queries = QueryServer::new(Arc::clone(&injector), captures_addresses).await?;
     let listener = crate::gateway::listen(protocol::PORT).await.context("cannot listen for sidecars")?;
-    tokio::spawn(queries.run(listener));
+    spawn(queries.run(listener));
 
     let placement = Placement::new(&cluster).await?;
     if let Some(key) = startup_taint {
-        tokio::spawn(startup_taint::remove_from_ready_nodes(cluster.clone(), placement.clone(), key));
+        spawn(startup_taint::remove_from_ready_nodes(cluster.clone(), placement.clone(), key));
     }
 
-    tokio::spawn(retired_agents::release(cluster.clone(), placement.agents.clone()));
-    tokio::spawn(Box::pin(spread::keep_apart(cluster.clone())));
+    spawn(retired_agents::release(cluster.clone(), placement.agents.clone()));
+    spawn(spread::keep_apart(cluster.clone()));
 
     let place = post(placement::review).with_state(placement);
     let router = Router::new()
@@ -101,7 +102,7 @@ pub async fn run(sidecar: Sidecar, port: u16, settings: Settings, startup_taint:
         .layer(DefaultBodyLimit::max(MAX_REQUEST));
     let listener = crate::gateway::listen(port).await.with_context(|| format!("cannot listen on port {port}"))?;
     tracing::info!(port, "ready");
-    tokio::spawn(Box::pin(guard::keep_armed(cluster.clone(), bundle.api.clone(), NAME)));
+    spawn(guard::keep_armed(cluster.clone(), bundle.api.clone(), NAME));
     tokio::select! {
         () = accept(listener, &tls, router.with_state(injector)) => Ok(()),
         result = bundle.keep(certificate, &tls) => result,
@@ -114,7 +115,7 @@ async fn accept(listener: TcpListener, tls: &EdgeServer, router: Router) {
         let stream = next_connection(&listener, "the webhook").await;
         let tls = tls.clone();
         let service = TowerToHyperService::new(router.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
                 let mut server = hyper::server::conn::http1::Builder::new();
                 let _ = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use starling_gossip::Input;
+use starling_host::task::spawn;
 use starling_proto::NodeId;
 use starling_proto::mesh::v1::{self, KeyringState};
 
@@ -47,7 +48,7 @@ pub(super) fn exchange_keys(shared: &Shared, node: NodeId, at: SocketAddr, state
 /// Exchanges signed documents with a member.
 pub(super) fn exchange_documents(shared: &Arc<Shared>, node: NodeId, at: SocketAddr) {
     let shared = Arc::clone(shared);
-    tokio::spawn(async move {
+    spawn(async move {
         if let Err(error) = document_exchange::exchange_documents(&shared, at).await {
             tracing::debug!(node = %node.short(), %error, "signed documents not exchanged");
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_admin::RetiredReport;
+use starling_host::task::spawn;
 use starling_proto::mesh::v1::{TakeoverDocuments, TakeoverRefusedPeers, TakeoverStep, TakeoverStop, TakeoverWelcome};
 use starling_proxy::inbound::{HealthState, LocalEndpoint, Readiness};
 
@@ -120,7 +121,7 @@ impl Takeover {
                 send_order(&predecessor.channel, Order::Close).await;
             }
             self.set_open_calls(&predecessor, Some(0));
-            crate::task::spawn(Arc::clone(self).support(predecessor));
+            spawn(Arc::clone(self).support(predecessor));
         }
     }
 

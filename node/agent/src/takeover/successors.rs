@@ -9,6 +9,7 @@ use std::time::Duration;
 use starling_connection::drain::STRAGGLER_TIME;
 use starling_host::fd_store::FdStore;
 use starling_host::parcel::Parcel;
+use starling_host::task::spawn;
 use starling_proto::mesh::v1::{TakeoverPort, TakeoverRefusedPeers, TakeoverStep, TakeoverStop, TakeoverWelcome};
 
 use super::channel::{Channel, Kind, OwnSocket};
@@ -21,7 +22,7 @@ impl Takeover {
     pub(super) async fn accept_successors(self: Arc<Self>, socket: OwnSocket) {
         loop {
             match socket.accept().await {
-                Ok(channel) => crate::task::spawn(Arc::clone(&self).serve_successor(Arc::new(channel))),
+                Ok(channel) => drop(spawn(Arc::clone(&self).serve_successor(Arc::new(channel)))),
                 Err(_) => tokio::time::sleep(REPORT_INTERVAL).await,
             }
         }
@@ -57,7 +58,7 @@ impl Takeover {
             Kind::Release(_) => {
                 if !self.control.stop.is_cancelled() {
                     tracing::info!("the next process takes over: this one serves until that is ready");
-                    crate::task::spawn(Arc::clone(self).require_successor());
+                    spawn(Arc::clone(self).require_successor());
                 }
                 self.control.release(&self.state.membership).await;
                 (Kind::Done(TakeoverStep {}), Vec::new())
@@ -136,7 +137,7 @@ impl Takeover {
         self.drain.retire();
         FdStore::close_copies();
         self.state.proxy.parking.pause_all();
-        crate::task::spawn(Arc::clone(self).finish_calls());
+        spawn(Arc::clone(self).finish_calls());
     }
 
     /// Stops this process if no successor runs for long. Only a successor can tell it of new policies and revocations.

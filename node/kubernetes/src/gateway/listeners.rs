@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use starling_connection::{Activity, Admission};
 use starling_host::accept::next_connection;
+use starling_host::task::spawn;
 use starling_host::{dial, fd_limit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -72,8 +73,7 @@ impl Listeners {
 
     async fn add(&mut self, port: u16, import: &Import) -> io::Result<()> {
         let listener = listen(port).await?;
-        let task =
-            tokio::spawn(accept(listener, import.target.clone(), self.admission.clone(), self.connections.clone()));
+        let task = spawn(accept(listener, import.target.clone(), self.admission.clone(), self.connections.clone()));
         self.open.insert(port, Listener { import: import.clone(), task: AbortOnDropHandle::new(task) });
         Ok(())
     }

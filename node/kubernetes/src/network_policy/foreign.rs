@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kube::api::ListParams;
+use starling_host::task::spawn;
 use tokio::sync::watch;
 
 use crate::api::{Cluster, Kind};
@@ -37,7 +38,7 @@ pub(crate) async fn kinds_in_use(cluster: &Cluster) -> Vec<String> {
 /// Keeps [`kinds_in_use`] current until the receiver is dropped.
 pub(crate) fn follow(cluster: Cluster) -> watch::Receiver<Vec<String>> {
     let (sender, receiver) = watch::channel(Vec::new());
-    tokio::spawn(async move {
+    spawn(async move {
         while sender.send(kinds_in_use(&cluster).await).is_ok() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use starling_agent::Workloads;
 use starling_documents::{Hash, PublicKey};
 use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
+use starling_host::task::spawn;
 use tokio::sync::watch;
 
 use super::protocol::{MAX_WAIT, Query, SignedRules};
@@ -61,7 +62,7 @@ impl Ingress {
         }
 
         let (rules, receiver) = watch::channel(saved.rules);
-        tokio::spawn(self.follow(workloads.clone(), policies, rules, saved.file));
+        spawn(self.follow(workloads.clone(), policies, rules, saved.file));
         receiver
     }
 

@@ -3,6 +3,7 @@
 use clap::Args;
 use starling_agent::Workloads;
 use starling_documents::PublicKey;
+use starling_host::task::spawn;
 use tokio::sync::watch;
 
 use super::ingress::Ingress;
@@ -68,7 +69,7 @@ impl SidecarOptions {
                 is_unselected: self.unselected,
                 awaits_rules,
             };
-            tokio::spawn(pod.follow(workloads.registry().clone(), webhook.clone(), rules));
+            spawn(pod.follow(workloads.registry().clone(), webhook.clone(), rules));
         }
         ServiceNames::serve(workloads, webhook);
     }

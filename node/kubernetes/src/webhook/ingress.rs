@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_documents::{Hash, PublicKey, Signer};
+use starling_host::task::spawn;
 use starling_identity::SigningKey;
 use tokio::sync::watch;
 
@@ -38,7 +39,7 @@ impl IngressSource {
         };
 
         let (sender, mut rules) = watch::channel(None);
-        tokio::spawn(Box::pin(follow(cluster.clone(), sender)));
+        spawn(follow(cluster.clone(), sender));
         rules.wait_for(Option::is_some).await?;
         Ok(Self { mode, own_namespace: cluster.namespace().to_owned(), key: SigningKey::from_seed(&seed), rules })
     }

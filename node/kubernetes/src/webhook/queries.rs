@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use starling_connection::Admission;
 use starling_host::accept::next_connection;
+use starling_host::task::spawn;
 use starling_identity::service_account;
 use starling_proto::ServiceName;
 use tokio::net::{TcpListener, TcpStream};
@@ -53,7 +54,7 @@ impl QueryServer {
     }
 
     pub(super) async fn run(self, listener: TcpListener) {
-        tokio::spawn(Box::pin(ignored_annotations::report(self.injector.cluster.clone(), self.services.clone())));
+        spawn(ignored_annotations::report(self.injector.cluster.clone(), self.services.clone()));
 
         let admission = Admission::new(MAX_CONNECTIONS);
         loop {
@@ -61,7 +62,7 @@ impl QueryServer {
             let Some(slot) = stream.peer_addr().ok().and_then(|peer| admission.try_enter(peer.ip())) else { continue };
 
             let server = self.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 slot.run(tokio::time::timeout(CONNECTION_TIMEOUT, server.respond(stream))).await;
             });
         }
