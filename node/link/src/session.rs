@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use starling_connection::drain::DrainWatch;
-use starling_connection::{Move, RecvHalf, SendHalf};
+use starling_connection::{Move, Moves, RecvHalf, SendHalf};
 use starling_proto::mesh::v1;
 use starling_proto::mesh::v1::link_message::Kind;
 use starling_proto::{Offers, TransportMode};
@@ -48,11 +48,11 @@ static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// Adds the session to its link, and runs it in a task of its own. `dialed`: the address that this side dialed; `None` if
 /// the peer connected.
 pub(crate) fn start(worker: &Arc<Worker>, link: &Arc<ServedLink>, control: Control, dialed: Option<SocketAddr>) {
-    let moves = control.connection().allow_moves();
+    let (moves, move_requests) = Moves::new();
     let running = Running {
         worker: Arc::clone(worker),
         link: Arc::clone(link),
-        session: Session::new(control.connection().clone(), dialed).into(),
+        session: Session::new(control.connection().clone(), dialed, moves).into(),
         chain: watch::Sender::new(control.chain),
         own_status: watch::Sender::default(),
         bulk_requested: Notify::new(),
@@ -71,7 +71,7 @@ pub(crate) fn start(worker: &Arc<Worker>, link: &Arc<ServedLink>, control: Contr
     }
 
     link.errors.lock().remove(&running.peer_label());
-    tokio::spawn(running.run(control.send, control.recv, moves));
+    tokio::spawn(running.run(control.send, control.recv, move_requests));
 }
 
 struct Running {
@@ -86,7 +86,7 @@ struct Running {
 }
 
 impl Running {
-    async fn run(self, mut send: SendHalf, mut recv: RecvHalf, moves: mpsc::Receiver<Move>) {
+    async fn run(self, mut send: SendHalf, mut recv: RecvHalf, move_requests: mpsc::Receiver<Move>) {
         let connection = &self.session.connection;
         let (received, inbox) = mpsc::channel(MAX_QUEUED);
         let (outbox, unsent) = mpsc::channel(MAX_QUEUED);
@@ -107,7 +107,7 @@ impl Running {
             Err(error) = replication::run(side, self.link.exports.subscribe(), inbox, outbox, on_offers) => error,
             error = self.supervise() => error,
             error = self.worker.serve_calls(&self.link, &self.session, connection) => error,
-            never = bulk.move_streams(moves) => match never {},
+            never = bulk.move_streams(move_requests) => match never {},
             never = bulk.dial_on_demand(&self.bulk_requested), if self.session.dialed.is_some() => match never {},
             never = self.probe() => match never {},
             () = connection.peer_gone() => LinkError::Closed,

@@ -85,7 +85,8 @@ impl Worker {
         session: &Arc<Session>,
         connection: &Connection,
     ) -> LinkError {
-        while let Some((send, recv)) = connection.accept().await {
+        while let Some(stream) = connection.accept().await {
+            let (send, recv) = session.moves.adopt(stream);
             link.link.partitions.on_incoming_call();
             // Hold the call during an injected partition. Packets pass the partition for a moment if a NAT gives the peer
             // another port.

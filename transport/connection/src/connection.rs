@@ -17,12 +17,11 @@ use starling_identity::Trust;
 use starling_identity::certificate::PeerIdentity;
 use starling_proto::hop_header::HeaderCompression;
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
 use crate::congestion::Congestion;
 use crate::datagrams::{DatagramRecv, DatagramRouter, DatagramSend};
 use crate::limits::MIN_IDLE_TIMEOUT;
-use crate::moves::{Move, Moves};
 use crate::outage::{self, OutageState};
 use crate::raw_connection::{Observation, RawConnection, RecvStream, SendStream};
 use crate::silence_detector::SilenceMonitorHandle;
@@ -77,7 +76,6 @@ impl Connection {
             is_retired: AtomicBool::new(false),
             stream_resets: AtomicUsize::new(0),
             datagrams: Arc::default(),
-            moves: OnceLock::new(),
             header_compression: Arc::default(),
             is_tcp_fallback: AtomicBool::new(false),
             is_classical: AtomicBool::new(false),
@@ -183,7 +181,7 @@ impl Connection {
             Some(stream) => stream,
             None => self.open_new().await?,
         };
-        Ok(self.halves(send, recv))
+        Ok((self.send_half(send), RecvHalf::new(recv, self.clone())))
     }
 
     async fn open_new(&self) -> Result<(SendStream, RecvStream), CloseReason> {
@@ -199,37 +197,11 @@ impl Connection {
         .await
     }
 
-    fn halves(&self, send: SendStream, recv: RecvStream) -> (SendHalf, RecvHalf) {
-        let send = self.with_congestion(send);
-        let (send, recv) = match self.0.moves.get() {
-            Some(moves) => moves.wrap(self, send, recv),
-            None => (send, recv),
-        };
-        (self.send_half(send), RecvHalf::new(recv, self.clone()))
-    }
-
-    fn with_congestion(&self, mut stream: SendStream) -> SendStream {
+    fn send_half(&self, mut stream: SendStream) -> SendHalf {
         if let SendStream::Quic(_, congestion) = &mut stream {
             congestion.clone_from(&self.0.congestion);
         }
-        stream
-    }
-
-    fn send_half(&self, stream: SendStream) -> SendHalf {
         SendHalf::new(stream, Arc::clone(&self.0.header_compression))
-    }
-
-    /// Lets the QUIC streams that begin from now on continue on another connection. Returns the requests of those that carry much
-    /// data, or that packet loss slows down. Call it once.
-    pub fn allow_moves(&self) -> mpsc::Receiver<Move> {
-        let (moves, requests) = Moves::new();
-        self.0.moves.get_or_init(|| moves);
-        requests
-    }
-
-    /// Lets the peer continue one of its streams on `successor`. False if the stream has ended, or has had a successor.
-    pub fn continue_stream(&self, stream: u64, successor: RecvHalf) -> bool {
-        self.0.moves.get().is_some_and(|moves| moves.offer(stream, successor))
     }
 
     fn take_unused_stream(&self) -> Option<(SendStream, RecvStream)> {
@@ -243,12 +215,12 @@ impl Connection {
     /// The next stream that the peer opened; `None` once the connection is closed.
     pub async fn accept(&self) -> Option<(SendHalf, RecvHalf)> {
         let (send, recv) = self.0.raw.accept_bi().await.ok()?;
-        Some(self.halves(send, recv))
+        Some((self.send_half(send), RecvHalf::new(recv, self.clone())))
     }
 
     /// Opens a unidirectional stream. Older nodes allow them on control connections only.
     pub async fn open_uni(&self) -> Result<SendHalf, CloseReason> {
-        Ok(self.send_half(self.with_congestion(self.0.raw.open_uni().await?)))
+        Ok(self.send_half(self.0.raw.open_uni().await?))
     }
 
     /// The next unidirectional stream that the peer opened; `None` once the connection is closed.
@@ -555,8 +527,6 @@ pub(crate) struct ConnectionInner {
     /// Streams reset by the peer.
     stream_resets: AtomicUsize,
     datagrams: Arc<DatagramRouter>,
-    /// Set if streams may move to another connection.
-    moves: OnceLock<Arc<Moves>>,
     header_compression: Arc<Mutex<HeaderCompression>>,
     /// Dialed over TCP because UDP was blocked; QUIC is preferred.
     is_tcp_fallback: AtomicBool,

@@ -59,7 +59,7 @@ pub use error::{CloseReason, ConnectError, StreamError};
 pub use limits::Limits;
 pub use link_faults::{Cuts, LinkFault, LinkFaults};
 pub use listener::{Incoming, Listener, ListenerError};
-pub use moves::Move;
+pub use moves::{Move, Moves};
 pub use port::{BindError, Port, ShardSocket};
 pub use protocol::TransportProtocol;
 pub use reverse::{RequestDial, ReverseDials};

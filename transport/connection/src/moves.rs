@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! sender                                           receiver
-//! a `Move` is requested, a stream is opened -->    `Connection::continue_stream`
+//! a `Move` is requested, a stream is opened -->    `Moves::offer`
 //! `Move::continue_on`                       <--    agrees
 //! `TakeOver`, then the remaining bytes      -->    reads the successor after that many bytes
 //! ```
@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::bulk_meter::{LossMeter, RateMeter};
 use crate::error::code;
-use crate::raw_connection::{RecvStream, SendStream};
+use crate::raw_connection::{RecvStream, RecvWrapper, SendStream, SendWrapper};
 use crate::{Connection, MalformedStream, RecvHalf, SendHalf, StreamError};
 
 /// Maximum number of waiting requests. A stream whose request is dropped asks again later.
@@ -48,31 +48,28 @@ impl Move {
 
 /// The movable streams of one connection.
 #[derive(Debug)]
-pub(crate) struct Moves {
+pub struct Moves {
     requests: mpsc::Sender<Move>,
     /// The receivers that have no successor yet.
     receivers: Mutex<BTreeMap<u64, oneshot::Sender<RecvHalf>>>,
 }
 
 impl Moves {
-    pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<Move>) {
+    /// Also returns the requests of the streams that carry much data, or that packet loss slows down.
+    pub fn new() -> (Arc<Self>, mpsc::Receiver<Move>) {
         let (requests, requested) = mpsc::channel(MAX_REQUESTS);
         (Arc::new(Self { requests, receivers: Mutex::default() }), requested)
     }
 
-    /// Wraps both halves of a QUIC stream of `connection`.
-    pub(crate) fn wrap(
-        self: &Arc<Self>,
-        connection: &Connection,
-        send: SendStream,
-        recv: RecvStream,
-    ) -> (SendStream, RecvStream) {
-        let RecvStream::Quic(quic, _) = &recv else { return (send, recv) };
+    /// Makes a new stream movable in both directions, if it uses QUIC.
+    pub fn adopt(self: &Arc<Self>, (send, mut recv): (SendHalf, RecvHalf)) -> (SendHalf, RecvHalf) {
+        let RecvStream::Quic(quic, _) = recv.stream_mut() else { return (send, recv) };
         let stream = quic.id().into();
+        let connection = recv.connection().clone();
         let (successor, offered) = oneshot::channel();
         self.receivers.lock().insert(stream, successor);
 
-        let sender = MovableSend {
+        let send = send.wrap(|send| MovableSend {
             stream,
             moves: Arc::clone(self),
             connection: connection.clone(),
@@ -80,7 +77,7 @@ impl Moves {
             rate: RateMeter::new(0, Instant::now()),
             loss: LossMeter::default(),
             state: SendState::First { send, requested: None },
-        };
+        });
         let receiver = MovableRecv {
             stream,
             moves: Arc::clone(self),
@@ -88,17 +85,18 @@ impl Moves {
             received: 0,
             successor: Successor::Possible(offered),
         };
-        (SendStream::Movable(sender.into()), RecvStream::Movable(receiver.into()))
+        (send, RecvHalf::new(RecvStream::Wrapped(Box::new(receiver)), connection))
     }
 
-    pub(crate) fn offer(&self, stream: u64, successor: RecvHalf) -> bool {
+    /// Lets the peer continue one of its streams on `successor`. False if the stream has ended, or has had a successor.
+    pub fn offer(&self, stream: u64, successor: RecvHalf) -> bool {
         let receiver = self.receivers.lock().remove(&stream);
         receiver.is_some_and(|receiver| receiver.send(successor).is_ok())
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct MovableSend {
+struct MovableSend {
     stream: u64,
     moves: Arc<Moves>,
     connection: Connection,
@@ -112,41 +110,17 @@ pub(crate) struct MovableSend {
 #[derive(Debug)]
 enum SendState {
     First {
-        send: SendStream,
+        send: SendHalf,
         requested: Option<oneshot::Receiver<(SendHalf, RecvHalf)>>,
     },
     Moved {
         send: SendHalf,
         /// Makes [`keep_open`] reset the first stream.
-        reset_first: Option<oneshot::Sender<u32>>,
+        reset_first: Option<oneshot::Sender<ErrorCode>>,
     },
 }
 
 impl MovableSend {
-    pub(crate) fn poll_write(
-        &mut self,
-        cx: &mut Context<'_>,
-        chunks: &mut [Bytes],
-    ) -> Poll<Result<usize, StreamError>> {
-        self.poll_move(cx);
-
-        let send = match &mut self.state {
-            SendState::First { send, .. } => send,
-            SendState::Moved { send, .. } => return send.poll_write_chunks(cx, chunks),
-        };
-        let offered = length(chunks);
-        // As a tunnel, so that `wait_for_room` sees the loss that slows a body down.
-        let whole_chunks = ready!(send.poll_write(cx, chunks, true))?;
-        self.written += offered - length(&chunks[whole_chunks..]);
-
-        if self.written >= self.rate.next_check()
-            && self.rate.is_bulk(self.written, self.connection.long_path_rtt(), Instant::now())
-        {
-            self.request_move();
-        }
-        Poll::Ready(Ok(whole_chunks))
-    }
-
     /// Moves to the successor if it has arrived.
     fn poll_move(&mut self, cx: &mut Context<'_>) {
         let SendState::First { requested, .. } = &mut self.state else { return };
@@ -172,40 +146,53 @@ impl MovableSend {
                 self.moves.requests.try_send(Move { stream: self.stream, successor }).is_ok().then_some(answer);
         }
     }
+}
 
-    pub(crate) async fn wait_for_room(&mut self) -> Duration {
-        let SendState::First { send, .. } = &self.state else { return Duration::ZERO };
-        let lost = send.wait_for_congestion().await;
+impl SendWrapper for MovableSend {
+    fn current(&self) -> &SendStream {
+        let (SendState::First { send, .. } | SendState::Moved { send, .. }) = &self.state;
+        send.stream()
+    }
+
+    fn poll_write(&mut self, cx: &mut Context<'_>, chunks: &mut [Bytes]) -> Poll<Result<usize, StreamError>> {
+        self.poll_move(cx);
+
+        let send = match &mut self.state {
+            SendState::First { send, .. } => send,
+            SendState::Moved { send, .. } => return send.poll_write_chunks(cx, chunks),
+        };
+        let offered = length(chunks);
+        let whole_chunks = ready!(send.poll_write_chunks(cx, chunks))?;
+        self.written += offered - length(&chunks[whole_chunks..]);
+
+        if self.written >= self.rate.next_check()
+            && self.rate.is_bulk(self.written, self.connection.long_path_rtt(), Instant::now())
+        {
+            self.request_move();
+        }
+        Poll::Ready(Ok(whole_chunks))
+    }
+
+    fn on_time_lost(&mut self, lost: Duration) {
         if !lost.is_zero() && self.loss.add(lost, Instant::now()) {
             self.request_move();
         }
-        lost
     }
 
-    /// The stream that takes the next bytes.
-    pub(crate) const fn current(&self) -> &SendStream {
-        match &self.state {
-            SendState::First { send, .. } => send,
-            SendState::Moved { send, .. } => send.stream(),
-        }
+    fn finish(&mut self) -> Result<(), StreamError> {
+        let (SendState::First { send, .. } | SendState::Moved { send, .. }) = &mut self.state;
+        send.finish()
     }
 
-    pub(crate) fn finish(&mut self) -> Result<(), StreamError> {
-        match &mut self.state {
-            SendState::First { send, .. } => send.finish(),
-            SendState::Moved { send, .. } => send.finish(),
-        }
-    }
+    fn reset(&mut self, number: u32) {
+        let code = code(number.into());
+        let (SendState::First { send, .. } | SendState::Moved { send, .. }) = &mut self.state;
+        send.reset(code);
 
-    pub(crate) fn reset(&mut self, number: u32) {
-        match &mut self.state {
-            SendState::First { send, .. } => send.reset(number),
-            SendState::Moved { send, reset_first } => {
-                send.reset(code(number.into()));
-                if let Some(reset_first) = reset_first.take() {
-                    let _ = reset_first.send(number);
-                }
-            }
+        if let SendState::Moved { reset_first, .. } = &mut self.state
+            && let Some(reset_first) = reset_first.take()
+        {
+            let _ = reset_first.send(code);
         }
     }
 }
@@ -214,29 +201,29 @@ fn length(chunks: &[Bytes]) -> u64 {
     chunks.iter().map(|chunk| chunk.len() as u64).sum()
 }
 
-/// Keeps the first stream open until the receiver has left, because dropping it would finish it. Resets it if the successor fails,
+/// Keeps the first stream open until the receiver has left, because dropping it would discard its unread bytes. Resets it if the successor fails,
 /// because the receiver may not know of the move. `_in_use` makes the successor's connection count as busy.
 async fn keep_open(
-    mut first: SendStream,
+    mut first: SendHalf,
     _in_use: RecvHalf,
     successor_stopped: impl Future<Output = Result<(), StreamError>>,
-    reset: oneshot::Receiver<u32>,
+    reset: oneshot::Receiver<ErrorCode>,
 ) {
-    let number = tokio::select! {
+    let code = tokio::select! {
         biased;
-        Ok(number) = reset => number,
-        _ = first.stopped() => ErrorCode::Cancelled.number(),
-        Err(error) = successor_stopped => error.code().number(),
+        Ok(code) = reset => code,
+        _ = first.stopped() => ErrorCode::Cancelled,
+        Err(error) = successor_stopped => error.code(),
     };
-    first.reset(number);
+    first.reset(code);
 }
 
 #[derive(Debug)]
-pub(crate) struct MovableRecv {
+struct MovableRecv {
     stream: u64,
     moves: Arc<Moves>,
     /// Stays open after the move, so that the sender learns on it when the receiver leaves.
-    first: RecvStream,
+    first: RecvHalf,
     /// Bytes from the first stream.
     received: u64,
     successor: Successor,
@@ -255,24 +242,6 @@ enum Successor {
 }
 
 impl MovableRecv {
-    pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
-        self.poll_successor(cx);
-
-        let is_announced = match &mut self.successor {
-            Successor::Announced { recv, after } if *after == self.received => return recv.poll_raw(cx, usize::MAX),
-            Successor::Announced { after, .. } if *after < self.received => return Poll::Ready(Err(wrong_offset())),
-            successor => matches!(successor, Successor::Announced { .. }),
-        };
-        Poll::Ready(match ready!(self.first.poll_read(cx))? {
-            Some(bytes) => {
-                self.received += bytes.len() as u64;
-                Ok(Some(bytes))
-            }
-            None if is_announced => Err(wrong_offset()),
-            None => Ok(None),
-        })
-    }
-
     fn poll_successor(&mut self, cx: &mut Context<'_>) {
         if let Successor::Possible(offered) = &mut self.successor
             && let Poll::Ready(offered) = Pin::new(offered).poll(cx)
@@ -288,9 +257,29 @@ impl MovableRecv {
             self.successor = Successor::Announced { recv, after };
         }
     }
+}
 
-    pub(crate) fn stop(&mut self, number: u32) {
-        self.first.stop(number);
+impl RecvWrapper for MovableRecv {
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
+        self.poll_successor(cx);
+
+        let is_announced = match &mut self.successor {
+            Successor::Announced { recv, after } if *after == self.received => return recv.poll_raw(cx, usize::MAX),
+            Successor::Announced { after, .. } if *after < self.received => return Poll::Ready(Err(wrong_offset())),
+            successor => matches!(successor, Successor::Announced { .. }),
+        };
+        Poll::Ready(match ready!(self.first.stream_mut().poll_read(cx))? {
+            Some(bytes) => {
+                self.received += bytes.len() as u64;
+                Ok(Some(bytes))
+            }
+            None if is_announced => Err(wrong_offset()),
+            None => Ok(None),
+        })
+    }
+
+    fn stop(&mut self, number: u32) {
+        self.first.stream_mut().stop(number);
         if let Successor::Offered(recv) | Successor::Announced { recv, .. } = &mut self.successor {
             recv.stop(code(number.into()));
         }

@@ -1,5 +1,6 @@
 //! Connections and stream halves over either protocol: QUIC, or TLS over TCP where UDP is blocked.
 
+use std::fmt::Debug;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -13,7 +14,6 @@ use quinn::{ReadError, StoppedError, VarInt, WriteError};
 use crate::TransportProtocol;
 use crate::congestion::Congestion;
 use crate::error::code;
-use crate::moves::{MovableRecv, MovableSend};
 use crate::tcp::{self, TcpConnection};
 use crate::{CloseReason, StreamError};
 
@@ -182,12 +182,29 @@ fn quic_halves((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStr
     (SendStream::Quic(send, None), RecvStream::Quic(recv, None))
 }
 
+/// Sends on other streams, in place of a [`SendStream`].
+pub(crate) trait SendWrapper: Debug + Send + Sync {
+    /// The stream that takes the next bytes.
+    fn current(&self) -> &SendStream;
+    fn poll_write(&mut self, cx: &mut Context<'_>, chunks: &mut [Bytes]) -> Poll<Result<usize, StreamError>>;
+    /// Reports the result of [`SendStream::wait_for_room`].
+    fn on_time_lost(&mut self, lost: Duration);
+    fn finish(&mut self) -> Result<(), StreamError>;
+    fn reset(&mut self, number: u32);
+}
+
+/// Receives from other streams, in place of a [`RecvStream`].
+pub(crate) trait RecvWrapper: Debug + Send + Sync {
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>>;
+    fn stop(&mut self, number: u32);
+}
+
 #[derive(Debug)]
 pub(crate) enum SendStream {
     /// The second field is the connection's congestion state, to which each write is reported.
     Quic(quinn::SendStream, Option<Arc<Congestion>>),
     Tcp(tcp::SendStream),
-    Movable(Box<MovableSend>),
+    Wrapped(Box<dyn SendWrapper>),
 }
 
 impl SendStream {
@@ -209,7 +226,7 @@ impl SendStream {
                 Poll::Ready(Ok(written.chunks))
             }
             Self::Tcp(stream) => stream.poll_write(cx, chunks),
-            Self::Movable(stream) => stream.poll_write(cx, chunks),
+            Self::Wrapped(stream) => stream.poll_write(cx, chunks),
         }
     }
 
@@ -217,12 +234,16 @@ impl SendStream {
     /// TCP, where the queue of the connection is short.
     pub(crate) async fn wait_for_room(&mut self) -> Duration {
         match self {
-            Self::Movable(stream) => stream.wait_for_room().await,
+            Self::Wrapped(stream) => {
+                let lost = stream.current().wait_for_congestion().await;
+                stream.on_time_lost(lost);
+                lost
+            }
             stream => stream.wait_for_congestion().await,
         }
     }
 
-    pub(crate) async fn wait_for_congestion(&self) -> Duration {
+    async fn wait_for_congestion(&self) -> Duration {
         match self {
             Self::Quic(stream, Some(congestion)) => congestion.wait_for_room(stream.id().into()).await,
             _ => Duration::ZERO,
@@ -232,7 +253,7 @@ impl SendStream {
     pub(crate) fn write_limit(&self) -> usize {
         match self {
             Self::Quic(_, Some(congestion)) => congestion.write_limit(),
-            Self::Movable(stream) => stream.current().write_limit(),
+            Self::Wrapped(stream) => stream.current().write_limit(),
             _ => usize::MAX,
         }
     }
@@ -241,7 +262,7 @@ impl SendStream {
         match self {
             Self::Quic(stream, _) => stream.finish().map_err(|_| StreamError::Closed),
             Self::Tcp(stream) => stream.finish(),
-            Self::Movable(stream) => stream.finish(),
+            Self::Wrapped(stream) => stream.finish(),
         }
     }
 
@@ -251,7 +272,7 @@ impl SendStream {
                 let _ = stream.reset(VarInt::from_u32(number));
             }
             Self::Tcp(stream) => stream.reset(number),
-            Self::Movable(stream) => stream.reset(number),
+            Self::Wrapped(stream) => stream.reset(number),
         }
     }
 
@@ -260,7 +281,7 @@ impl SendStream {
         let stopped = match self {
             Self::Quic(stream, _) => Ok(stream.stopped()),
             Self::Tcp(stream) => Err(stream.stopped()),
-            Self::Movable(stream) => return stream.current().stopped(),
+            Self::Wrapped(stream) => return stream.current().stopped(),
         };
         async {
             match stopped {
@@ -281,7 +302,7 @@ pub(crate) enum RecvStream {
     /// The second field keeps an error that quinn reports only once.
     Quic(quinn::RecvStream, Option<Box<StreamError>>),
     Tcp(tcp::RecvStream),
-    Movable(Box<MovableRecv>),
+    Wrapped(Box<dyn RecvWrapper>),
 }
 
 impl RecvStream {
@@ -301,7 +322,7 @@ impl RecvStream {
                 })
             }
             Self::Tcp(stream) => stream.poll_read(cx),
-            Self::Movable(stream) => stream.poll_read(cx),
+            Self::Wrapped(stream) => stream.poll_read(cx),
         }
     }
 
@@ -311,7 +332,7 @@ impl RecvStream {
                 let _ = stream.stop(VarInt::from_u32(number));
             }
             Self::Tcp(stream) => stream.stop(number),
-            Self::Movable(stream) => stream.stop(number),
+            Self::Wrapped(stream) => stream.stop(number),
         }
     }
 }

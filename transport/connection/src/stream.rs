@@ -16,7 +16,7 @@ use starling_proto::frame::{Kind, MAX_PAYLOAD, MAX_TRAILERS, header};
 use starling_proto::hop_header::{DecodeHeader, EncodeHeader, HeaderCompression};
 use starling_proto::mesh::v1;
 
-use crate::raw_connection::{RecvStream, SendStream};
+use crate::raw_connection::{RecvStream, SendStream, SendWrapper};
 use crate::stream_decoder::{Decoder, Frame, MalformedStream};
 use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
 
@@ -176,6 +176,12 @@ impl SendHalf {
 
     pub(crate) const fn stream(&self) -> &SendStream {
         &self.stream
+    }
+
+    /// A half of the same connection that sends on the result of `wrap`.
+    pub(crate) fn wrap<W: SendWrapper + 'static>(self, wrap: impl FnOnce(Self) -> W) -> Self {
+        let header_compression = Arc::clone(&self.header_compression);
+        Self::new(SendStream::Wrapped(Box::new(wrap(self))), header_compression)
     }
 
     /// Writes raw bytes like [`SendStream::poll_write`], after all that was passed before.
@@ -392,6 +398,10 @@ impl RecvHalf {
             let code = if is_abandoned { ErrorCode::ConnectionLost } else { code };
             self.stream.stop(code.number());
         }
+    }
+
+    pub(crate) const fn stream_mut(&mut self) -> &mut RecvStream {
+        &mut self.stream
     }
 
     /// Reads the next chunk for the decoder; false at the end of the stream.

@@ -62,6 +62,13 @@ impl BulkConnections {
         self.entries.lock().iter().map(|entry| entry.connection.clone()).collect()
     }
 
+    /// Asks for a connection, unless this gateway has one.
+    pub(crate) fn prepare(&self) {
+        if !self.entries.lock().iter().any(Entry::is_usable) {
+            self.wanted.notify_one();
+        }
+    }
+
     /// Opens a stream on a connection, which must be idle unless the stream `may_share` it. If there is none, asks for one.
     pub(crate) fn try_open(&self, may_share: bool) -> Option<(SendHalf, RecvHalf)> {
         let mut entries = self.entries.lock();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use starling_connection::{Connection, RecvHalf, SendHalf};
+use starling_connection::{Connection, Moves, RecvHalf, SendHalf};
 use starling_http::bulk_prediction::BulkPrediction;
 use starling_proto::mesh::v1;
 use starling_proto::{Offers, ServiceName};
@@ -31,6 +31,8 @@ pub struct Session {
     pub number: u64,
     /// They end with the session.
     pub bulk: BulkConnections,
+    /// The streams that may continue on a bulk connection.
+    pub moves: Arc<Moves>,
     /// The address that this node has dialed; `None` if it has accepted the connection.
     pub dialed: Option<SocketAddr>,
     /// The peer's offers.
@@ -81,11 +83,12 @@ impl Phase {
 
 impl Session {
     /// Must be called on the thread that runs the connection.
-    pub fn new(connection: Connection, dialed: Option<SocketAddr>) -> Self {
+    pub fn new(connection: Connection, dialed: Option<SocketAddr>, moves: Arc<Moves>) -> Self {
         Self {
             connection,
             number: rand::random::<u64>().max(1),
             bulk: BulkConnections::default(),
+            moves,
             dialed,
             offers: ArcSwap::default(),
             status: Mutex::default(),
@@ -116,7 +119,7 @@ impl Session {
         let is_long_path = || self.connection.is_long_path();
         let is_bulk = size.is_some_and(|size| size.prefers_tcp(is_long_path)) && self.takes_bulk();
         let bulk = if is_bulk { self.bulk.try_open(!is_long_path()) } else { None };
-        bulk.or_else(|| self.connection.open().now_or_never()?.ok())
+        bulk.or_else(|| Some(self.moves.adopt(self.connection.open().now_or_never()?.ok()?)))
     }
 
     /// Counts a call of either mesh until the result is dropped.

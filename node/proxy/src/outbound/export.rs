@@ -59,7 +59,7 @@ async fn serve(context: Arc<Context>, link: Arc<Link>, call: SessionCall, mut se
     }
     if head.takes_over {
         // The stream continues a call of this session, which was admitted before.
-        if call.connection.continue_stream(head.relay, recv) {
+        if call.moves.offer(head.relay, recv) {
             let _ = send.send_head_and(&v1::ResponseHead::default(), Bytes::new(), true).await;
         }
         return;

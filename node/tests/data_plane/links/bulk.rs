@@ -3,17 +3,22 @@
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
+use http::Response;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 
 use super::site::{EXPORTS, IMPORT, IMPORTS, LINK_PORT, Site, linked};
-use crate::data_plane::backend::{Backend, read_head};
-use crate::data_plane::client::{expect_head, post, send_bytes};
+use crate::data_plane::backend::{Backend, full, read_head};
+use crate::data_plane::client::{expect_head, get, post, send_bytes};
 use crate::data_plane::nodes::{TestNode, eventually, wait_for};
 use crate::data_plane::restarts::{Server, assert_reset, assert_works, count, restart};
-use crate::data_plane::tcp::{CHUNK, handovers, receive_pattern, send_pattern, transfer};
+use crate::data_plane::tcp::{handovers, receive_pattern, send_pattern, transfer};
 
 const MIB: usize = 1 << 20;
+
+/// A stream moves only if it is fast, so the tests that need a move take turns at the processor.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 /// West and east, of which the exporting one dials if `west_dials`.
 async fn sites(orders: SocketAddr, protocol: &str, west_dials: bool) -> (Site, Site) {
@@ -45,12 +50,12 @@ fn bulk_connections(sites: [&Site; 2]) -> usize {
 /// Sends from `from` to `to` until `gateway` has moved one more stream.
 async fn send_until_moved(from: &mut TcpStream, to: &mut TcpStream, gateway: &TestNode) {
     let before = handovers(gateway);
-    let mut buffer = vec![0; CHUNK];
+    let mut buffer = vec![0; MIB];
 
     wait_for("the move", async {
-        let mut further_chunks = 3;
+        let mut further_chunks = 2;
         while further_chunks > 0 {
-            let sent = vec![further_chunks; CHUNK];
+            let sent = vec![further_chunks; MIB];
             tokio::try_join!(from.write_all(&sent), to.read_exact(&mut buffer)).unwrap();
             assert!(buffer == sent);
             further_chunks -= u8::from(handovers(gateway) > before);
@@ -61,6 +66,7 @@ async fn send_until_moved(from: &mut TcpStream, to: &mut TcpStream, gateway: &Te
 
 #[tokio::test]
 async fn tunnel_keeps_all_bytes_in_both_directions_whichever_gateway_has_dialed() {
+    let _turn = TURN.lock().await;
     for west_dials in [false, true] {
         let (backend, mut results) = Backend::reporting(|stream| transfer(stream, 40 * MIB)).await;
         let (west, east) = sites(backend.address, "tcp", west_dials).await;
@@ -75,6 +81,7 @@ async fn tunnel_keeps_all_bytes_in_both_directions_whichever_gateway_has_dialed(
 
 #[tokio::test]
 async fn tunnel_that_ends_during_its_move_loses_nothing() {
+    let _turn = TURN.lock().await;
     let (backend, mut results) = Backend::reporting(|stream| transfer(stream, 1)).await;
     let (_west, east) = linked(1, backend.address, "tcp").await;
     let listener = east.host.listener(IMPORT);
@@ -93,6 +100,7 @@ async fn tunnel_that_ends_during_its_move_loses_nothing() {
 
 #[tokio::test]
 async fn first_response_moves_while_it_runs() {
+    let _turn = TURN.lock().await;
     let backend = Backend::raw(|mut stream| async move {
         read_head(&mut stream).await;
         stream.write_all(format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", 40 * MIB).as_bytes()).await.unwrap();
@@ -130,7 +138,22 @@ async fn large_bodies_get_a_bulk_connection_and_each_post_runs_once() {
 }
 
 #[tokio::test]
+async fn first_large_response_prepares_a_connection_for_the_next() {
+    let backend = Backend::http(|_| Response::new(full(vec![7; MIB]))).await;
+    let (west, east) = linked(1, backend.address, "http").await;
+
+    // Each directory is new, so no response is predicted.
+    wait_for("a bulk connection", async {
+        for directory in (0..).take_while(|_| bulk_connections([&west, &east]) == 0) {
+            assert_eq!(east.call(get(&format!("/{directory}/file"))).await.body.len(), MIB);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn moved_tunnel_survives_a_restart_of_each_gateway() {
+    let _turn = TURN.lock().await;
     let mut server = Server::start().await;
     let (mut west, mut east) = linked(1, server.0.address, "tcp").await;
     let mut pair = server.connect(east.host.listener(IMPORT)).await;
@@ -149,6 +172,7 @@ async fn moved_tunnel_survives_a_restart_of_each_gateway() {
 
 #[tokio::test]
 async fn removed_export_ends_a_moved_tunnel_and_a_deleted_link_its_bulk_connections() {
+    let _turn = TURN.lock().await;
     let mut server = Server::start().await;
     let (west, east) = linked(1, server.0.address, "tcp").await;
     let mut pair = server.connect(east.host.listener(IMPORT)).await;

@@ -1,7 +1,9 @@
 //! A QUIC stream that continues on a TCP connection.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use starling_connection::{Move, RecvHalf, SendHalf, StreamError};
+use starling_connection::{Move, Moves, RecvHalf, SendHalf, StreamError};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, TransportMode};
 
@@ -14,7 +16,8 @@ struct Transfer {
     send: SendHalf,
     recv: RecvHalf,
     offer: Option<(Move, SendHalf, RecvHalf)>,
-    quic: Pair,
+    far_moves: Arc<Moves>,
+    _quic: Pair,
     tcp: Pair,
 }
 
@@ -22,11 +25,15 @@ impl Transfer {
     async fn new() -> Self {
         let quic = Pair::new(TransportMode::Quic).await;
         let tcp = Pair::new(TransportMode::Tcp).await;
-        let mut requests = quic.near.allow_moves();
-        let _unused = quic.far.allow_moves();
+        let (near_moves, mut requests) = Moves::new();
+        let (far_moves, _) = Moves::new();
 
-        let ((send, _), (_, recv)) = quic.stream().await;
-        let mut transfer = Self { send, recv, offer: None, quic, tcp };
+        let (mut send, _) = near_moves.adopt(quic.near.open().await.unwrap());
+        send.write_raw("hello".into()).await.unwrap();
+        let (_, mut recv) = far_moves.adopt(soon("a stream", quic.far.accept()).await.unwrap());
+        assert_eq!(read(&mut recv, 5).await.unwrap(), b"hello");
+
+        let mut transfer = Self { send, recv, offer: None, far_moves, _quic: quic, tcp };
         let request = loop {
             transfer.carry(Bytes::from(vec![0; CHUNK])).await;
             if let Ok(request) = requests.try_recv() {
@@ -35,7 +42,7 @@ impl Transfer {
         };
 
         let ((send, recv), (_, successor)) = transfer.tcp.stream().await;
-        assert!(transfer.quic.far.continue_stream(request.stream, successor));
+        assert!(transfer.far_moves.offer(request.stream, successor));
         Self { offer: Some((request, send, recv)), ..transfer }
     }
 
@@ -126,5 +133,5 @@ async fn offset_within_the_received_bytes_is_malformed() {
     assert!(matches!(read(&mut transfer.recv, 1).await, Err(StreamError::MalformedStream(_))));
 
     let (_, (_, second)) = transfer.tcp.stream().await;
-    assert!(!transfer.quic.far.continue_stream(request.stream, second));
+    assert!(!transfer.far_moves.offer(request.stream, second));
 }

@@ -10,7 +10,7 @@ use futures_util::future::maybe_done;
 use http::StatusCode;
 use starling_balancing::{Deadline, Outcome, is_safe};
 use starling_connection::{RecvHalf, SendHalf};
-use starling_http::bulk_prediction::{BulkPrediction, UnknownLength};
+use starling_http::bulk_prediction::{BulkPrediction, MIN_LARGE_BYTES, UnknownLength};
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
 use starling_http::{Failure, headers};
 use starling_proto::hop_header::{Head, RequestHeaderFields};
@@ -190,6 +190,10 @@ impl Exchange<'_> {
             }
             if is_switch || !status.is_informational() {
                 self.on_response(status, &head);
+                // The next large response then finds its connection ready.
+                if !head.no_body && head.content_length >= MIN_LARGE_BYTES && session.takes_bulk() {
+                    session.bulk.prepare();
+                }
                 return Ok((self.for_caller(&head), head.tunnel));
             }
 
