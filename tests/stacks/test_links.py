@@ -547,7 +547,8 @@ class TestFailures:
         before = moved_streams(west), moved_streams(east)
         with echo_connection(east, west) as connection:
             assert_echoes_much(connection)
-            assert (moved_streams(west), moved_streams(east)) == (before[0] + 1, before[1] + 1)
+            # West's gateway also counts the move of its connection to the serving host.
+            assert (moved_streams(west), moved_streams(east)) == (before[0] + 2, before[1] + 1)
 
             with east.cut():
                 connection.sendall(b"?")
