@@ -27,7 +27,7 @@ use super::notices::Pausable;
 
 /// Number of bytes after which the server's node accepts a handover. A slowed relay has carried more.
 const MIN_RELAYED_BY_SERVER: u64 = 64 << 10;
-/// Number of bytes before the second and last attempt. Released nodes accept a handover only after they have got 4 MiB.
+/// Number of bytes before the last attempt. Released nodes accept a handover only after they have got 4 MiB.
 const MIN_RELAYED_FOR_RETRY: u64 = 6 << 20;
 /// Time to wait for the response of the server's node. On timeout the relay stays where it is.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,9 +158,13 @@ async fn run_client(
         Some((permit, tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.ok()??))
     };
 
-    let mut agreed = attempt(0).await;
-    if agreed.is_none() && counts.total() < MIN_RELAYED_FOR_RETRY {
-        agreed = attempt(MIN_RELAYED_FOR_RETRY).await;
+    // Single dials fail on a lossy path, and a slowed relay needs minutes to reach the size of the last attempt.
+    let mut agreed = None;
+    for min_relayed in [0, 0, 0, MIN_RELAYED_FOR_RETRY] {
+        agreed = attempt(min_relayed).await;
+        if agreed.is_some() || counts.total() >= MIN_RELAYED_FOR_RETRY {
+            break;
+        }
     }
 
     // A relay that has moved must not keep its first connection open.
