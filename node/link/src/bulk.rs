@@ -13,14 +13,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
 use crate::error::LinkError;
-use crate::handshake::{self, Control};
+use crate::handshake::{self, CONNECT_TIMEOUT, Control};
 use crate::served_link::ServedLink;
 use crate::worker::Worker;
 
 /// Maximum number of concurrent dials of a session.
 const MAX_DIALS: usize = 4;
-/// Timeout of each round trip of a dial.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed dial.
 const BACKOFF: Duration = Duration::from_secs(5);
 /// Maximum number of tries to reach the session's peer, because a load balancer may choose other gateways.
@@ -86,7 +84,7 @@ impl Bulk {
 
     async fn dial(self, is_own: bool) -> Result<(), LinkError> {
         let connection = self.connect().await?;
-        let mut control = Control::new(handshake::limited(&connection, async { Ok(connection.open().await?) }).await?);
+        let mut control = Control::open(&connection).await?;
         handshake::limited(&connection, control.attach(&self.worker.shared, &self.link, &self.session, is_own)).await?;
 
         self.start(connection, is_own);

@@ -13,13 +13,11 @@ use starling_proxy::links::{Phase, Session};
 use tokio::task::JoinSet;
 
 use crate::error::LinkError;
-use crate::handshake::{self, Control};
+use crate::handshake::{self, CONNECT_TIMEOUT, Control};
 use crate::served_link::ServedLink;
 use crate::session;
 use crate::worker::Worker;
 
-/// Timeout of each round trip of a dial.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The last addresses of a name stay in use if its lookup takes longer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two rounds begins with this, and doubles.
@@ -227,7 +225,7 @@ async fn try_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: Sock
 }
 
 async fn initiate(worker: &Worker, link: &Arc<ServedLink>, connection: Connection) -> Result<Control, LinkError> {
-    let mut control = Control::new(handshake::limited(&connection, async { Ok(connection.open().await?) }).await?);
+    let mut control = Control::open(&connection).await?;
     handshake::limited(&connection, control.initiate(&worker.shared, link)).await?;
     Ok(control)
 }

@@ -27,6 +27,8 @@ use crate::partner::public_documents;
 use crate::served_link::ServedLink;
 use crate::worker::Shared;
 
+/// Timeout of each round trip of a dial.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for all messages of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a hello, in bytes.
@@ -56,6 +58,11 @@ pub(crate) enum Purpose {
 impl Control {
     pub(crate) fn new((send, recv): (SendHalf, RecvHalf)) -> Self {
         Self { send, recv, chain: Vec::new() }
+    }
+
+    /// Opens the stream on a dialed connection.
+    pub(crate) async fn open(connection: &Connection) -> Result<Self, LinkError> {
+        limited(connection, async { Ok(Self::new(connection.open().await?)) }).await
     }
 
     pub(crate) const fn connection(&self) -> &Connection {

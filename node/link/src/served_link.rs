@@ -79,7 +79,7 @@ impl ServedLink {
     }
 
     pub(crate) fn has_room_for_bulk(&self) -> bool {
-        self.link.sessions.borrow().iter().map(|session| session.bulk.all().len()).sum::<usize>() < MAX_BULK_CONNECTIONS
+        self.link.sessions.borrow().iter().map(|session| session.bulk.count()).sum::<usize>() < MAX_BULK_CONNECTIONS
     }
 
     pub(crate) fn change_terms(&self, change: impl FnOnce(&mut Terms)) {

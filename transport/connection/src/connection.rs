@@ -433,6 +433,11 @@ impl Connection {
         self.0.draining.load(Ordering::Relaxed)
     }
 
+    /// Whether it suits new streams: it is open, and neither silent nor draining.
+    pub fn is_usable(&self) -> bool {
+        !self.is_silent() && !self.is_draining() && self.close_reason().is_none()
+    }
+
     /// Marks the connection as draining.
     pub fn on_draining(&self) {
         if !self.0.draining.swap(true, Ordering::Relaxed)

@@ -31,8 +31,7 @@ impl Entry {
     }
 
     fn is_usable(&self) -> bool {
-        let connection = &self.connection;
-        self.is_own && !connection.is_silent() && !connection.is_draining() && connection.close_reason().is_none()
+        self.is_own && self.connection.is_usable()
     }
 }
 
@@ -60,6 +59,11 @@ impl BulkConnections {
     /// The connections of both gateways.
     pub fn all(&self) -> Vec<Connection> {
         self.entries.lock().iter().map(|entry| entry.connection.clone()).collect()
+    }
+
+    /// Number of connections of both gateways.
+    pub fn count(&self) -> usize {
+        self.entries.lock().len()
     }
 
     /// Asks for a connection, unless this gateway has one.

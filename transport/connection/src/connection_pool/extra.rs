@@ -46,8 +46,7 @@ impl Extra {
     /// The connection, if it takes new streams.
     fn usable(&self) -> Option<&Connection> {
         let State::Connected(connection) = &self.state else { return None };
-        (!connection.is_silent() && !connection.is_draining() && connection.close_reason().is_none())
-            .then_some(connection)
+        connection.is_usable().then_some(connection)
     }
 }
 
