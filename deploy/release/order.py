@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""order.py PROGRAM RESTING LOADED: the symbols of PROGRAM in the order in which they should lie: what nodes run that start, answer and rest, then what they run under load, the busiest first.
+"""order.py PROGRAM RESTING LOADED TRACED: the symbols of PROGRAM in the order in which they should lie: what nodes run that start, answer and rest, then what they run under load, the busiest first.
 
 The kernel maps a program in pieces of 64 KiB around what is touched. RESTING is a directory of what callgrind wrote (`tests/bench/train.py rest`): it sees what has no counters, too, such as what is
-written in C. LOADED is a profile as text (`llvm-profdata merge --text`).
+written in C. LOADED is a profile as text (`llvm-profdata merge --text`). TRACED is what callgrind wrote under load (`tests/bench/train.py trace`).
 """
 import collections
 import pathlib
@@ -41,7 +41,8 @@ def main():
     if not resting.keys() & symbols:
         sys.exit("order.py: callgrind saw nothing of the program")
     by_count = sorted(loaded, key=loaded.get, reverse=True)
-    for name in [*(name for name in by_count if name in resting), *(name for name in resting if name not in loaded), *(name for name in by_count if name not in resting)]:
+    at_rest = [*(name for name in by_count if name in resting), *resting]
+    for name in dict.fromkeys([*at_rest, *by_count, *seen(sys.argv[4])]):
         print("\n".join(symbols[name]), end="\n" if symbols[name] else "")
 
 

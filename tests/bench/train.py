@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """train.py load STARLING GRPC: puts the loads of a usual day on two agents on loopback, so that an instrumented build tells what it does most.
+train.py trace STARLING GRPC DIRECTORY: a short run of the same loads under callgrind, which writes there what the agents ran.
 train.py rest STARLING DIRECTORY: two agents start, answer a little and rest, under callgrind, which writes there what they ran.
 
 The loads are HTTP/1.1 with few fields and with a browser's, kept connections and new ones, uploads and downloads, HTTP/2 in and out, gRPC, opaque TCP both ways. Takes a minute. Needs h2load
-(nghttp2-client), and valgrind for `rest`; GRPC is the program of tests/bench/grpc.
+(nghttp2-client), and valgrind for `trace` and `rest`; GRPC is the program of tests/bench/grpc.
 """
 import asyncio
 import os
@@ -99,9 +100,9 @@ async def carry():
     return came
 
 
-async def http2(port):
+async def http2(port, requests):
     """Many streams at a time on one connection."""
-    command = ["h2load", "-n", "30000", "-c", "4", "-m", "8", f"http://127.0.0.1:{PORTS[port]}/cart"]
+    command = ["h2load", "-n", str(requests), "-c", "4", "-m", "8", f"http://127.0.0.1:{PORTS[port]}/cart"]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
     told, _ = await process.communicate()
     succeeded = re.search(rb"(\d+) succeeded", told)
@@ -141,7 +142,7 @@ async def rest(agents, log):
         await asyncio.sleep(REST_SECONDS)
 
 
-async def load(program):
+async def load(program, http2_requests):
     await asyncio.start_server(application, "127.0.0.1", PORTS["application"])
     await asyncio.start_server(echo, "127.0.0.1", PORTS["echo"])
     await answered()
@@ -152,8 +153,8 @@ async def load(program):
         "new connections": lambda: clients(16, FEW, keeps=False),
         "downloads": lambda: clients(4, FEW, b"/large"),
         "uploads": lambda: clients(4, FEW, body=LARGE[:50_000]),
-        "HTTP/2": lambda: http2("entry"),
-        "HTTP/2 to a service that speaks it": lambda: http2("over_http2"),
+        "HTTP/2": lambda: http2("entry", http2_requests),
+        "HTTP/2 to a service that speaks it": lambda: http2("over_http2", http2_requests),
         "gRPC calls": lambda: grpc(program, 1),
         "gRPC streams": lambda: grpc(program, 1_000),
         "bytes of TCP": carry,
@@ -172,18 +173,24 @@ def count(starling, work, *more, **options):
             give_up(f"the agents ended with {ends}")
 
 
+def callgrind(directory):
+    return ("valgrind", "--tool=callgrind", "--demangle=no", f"--callgrind-out-file={os.path.abspath(directory)}/%p")
+
+
 def main():
     work, starling, other = sys.argv[1], *map(os.path.abspath, sys.argv[2:4])
     if work == "rest":
         # With all that a user's node has. The application takes the place of the collector.
-        callgrind = ("valgrind", "--tool=callgrind", "--demangle=no", f"--callgrind-out-file={other}/%p")
         otlp = f'otlp = "http://127.0.0.1:{PORTS["application"]}"\notlp_signals = ["traces", "metrics", "logs"]\nsampling = 1.0\n'
         with tempfile.NamedTemporaryFile(buffering=0) as log:
             web = f'{offer("web", PORTS["application"])}log = "{log.name}"\n'
-            return count(starling, lambda agents: rest(agents, log), f"[telemetry]\n{otlp}", web, within=callgrind, only=False)
+            return count(starling, lambda agents: rest(agents, log), f"[telemetry]\n{otlp}", web, within=callgrind(other), only=False)
     backend = subprocess.Popen([other, "serve", f"127.0.0.1:{PORTS['calls']}"])
     try:
-        count(starling, lambda _: load(other))
+        if work == "trace":
+            count(starling, lambda _: load(other, 1_000), within=callgrind(sys.argv[4]))
+        else:
+            count(starling, lambda _: load(other, 30_000))
     finally:
         backend.kill()
         backend.wait()
