@@ -184,5 +184,6 @@ fn fields(
         content_length: head.content_length,
         load,
         tunnel: 0,
+        offers_reuse: false,
     }
 }
