@@ -154,7 +154,6 @@ impl Heads {
             content_length: Some(128),
             load,
             tunnel: 0,
-            offers_reuse: true,
         };
         head.encode_to(&mut self.buffer, &mut self.there);
         self.buffer.split().freeze()

@@ -159,7 +159,6 @@ fn send(fields: &[v1::Header], sender: &mut HeaderCompression, receiver: &mut He
         content_length: Some(4),
         load,
         tunnel: 0,
-        offers_reuse: false,
     }
     .encode_to(&mut buffer, sender);
 

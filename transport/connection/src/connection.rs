@@ -24,7 +24,6 @@ use crate::datagrams::{DatagramRecv, DatagramRouter, DatagramSend};
 use crate::limits::MIN_IDLE_TIMEOUT;
 use crate::outage::{self, OutageState};
 use crate::raw_connection::{Observation, RawConnection, RecvStream, SendStream};
-use crate::reuse::IdleStreams;
 use crate::silence_detector::SilenceMonitorHandle;
 use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol};
 
@@ -64,7 +63,6 @@ impl Connection {
             alpn,
             unused_stream: Mutex::new(None),
             has_unused_stream: AtomicBool::new(false),
-            idle_streams: IdleStreams::default(),
             monitor: monitor.map(OnceLock::from).unwrap_or_default(),
             watched: AtomicBool::new(false),
             outstanding: AtomicUsize::new(0),
@@ -192,7 +190,6 @@ impl Connection {
             let opened = opening.as_mut().poll(cx);
             // The peer's limit of open streams is reached. Draining makes the pool dial another connection.
             if opened.is_pending() && self.0.alpn != Alpn::Control && self.0.alpn != Alpn::Enroll {
-                self.0.idle_streams.clear();
                 self.on_draining();
             }
             opened
@@ -200,7 +197,7 @@ impl Connection {
         .await
     }
 
-    pub(crate) fn send_half(&self, mut stream: SendStream) -> SendHalf {
+    fn send_half(&self, mut stream: SendStream) -> SendHalf {
         if let SendStream::Quic(_, congestion) = &mut stream {
             congestion.clone_from(&self.0.congestion);
         }
@@ -240,10 +237,6 @@ impl Connection {
             }
             _ => None,
         }
-    }
-
-    pub(crate) fn idle_streams(&self) -> &IdleStreams {
-        &self.0.idle_streams
     }
 
     /// Header compression state.
@@ -519,7 +512,6 @@ pub(crate) struct ConnectionInner {
     /// The stream that proved that the peer accepts this node; the first request uses it.
     unused_stream: Mutex<Option<(SendStream, RecvStream)>>,
     has_unused_stream: AtomicBool,
-    idle_streams: IdleStreams,
     /// Detects silence; unset on some accepted connections.
     monitor: OnceLock<Arc<SilenceMonitorHandle>>,
     /// The monitor is watching this connection.

@@ -37,7 +37,6 @@ mod protocol;
 #[cfg(feature = "raw")]
 pub mod raw;
 mod raw_connection;
-mod reuse;
 mod reverse;
 mod shared_port;
 mod silence_detector;
@@ -63,7 +62,6 @@ pub use listener::{Incoming, Listener, ListenerError};
 pub use moves::{Move, Moves};
 pub use port::{BindError, Port, ShardSocket};
 pub use protocol::TransportProtocol;
-pub use reuse::{Exchanges, MAX_SMALL_BODY};
 pub use reverse::{RequestDial, ReverseDials};
 pub use shared_port::SharedPort;
 pub use stream::{RecvHalf, SendHalf, Sent};

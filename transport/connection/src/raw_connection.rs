@@ -9,7 +9,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::Either;
 use quinn::{ReadError, StoppedError, VarInt, WriteError};
 
 use crate::TransportProtocol;
@@ -206,8 +205,6 @@ pub(crate) enum SendStream {
     Quic(quinn::SendStream, Option<Arc<Congestion>>),
     Tcp(tcp::SendStream),
     Wrapped(Box<dyn SendWrapper>),
-    /// The message is complete, and its stream is kept for the next one.
-    Ended,
 }
 
 impl SendStream {
@@ -230,7 +227,6 @@ impl SendStream {
             }
             Self::Tcp(stream) => stream.poll_write(cx, chunks),
             Self::Wrapped(stream) => stream.poll_write(cx, chunks),
-            Self::Ended => Poll::Ready(Err(StreamError::Closed)),
         }
     }
 
@@ -267,7 +263,6 @@ impl SendStream {
             Self::Quic(stream, _) => stream.finish().map_err(|_| StreamError::Closed),
             Self::Tcp(stream) => stream.finish(),
             Self::Wrapped(stream) => stream.finish(),
-            Self::Ended => Err(StreamError::Closed),
         }
     }
 
@@ -278,27 +273,25 @@ impl SendStream {
             }
             Self::Tcp(stream) => stream.reset(number),
             Self::Wrapped(stream) => stream.reset(number),
-            Self::Ended => {}
         }
     }
 
     pub(crate) fn stopped(&self) -> impl Future<Output = Result<(), StreamError>> + Send + use<> {
+        // `Result` only selects the protocol here: `Ok` is QUIC, and `Err` is TCP.
         let stopped = match self {
-            Self::Quic(stream, _) => Some(Either::Left(stream.stopped())),
-            Self::Tcp(stream) => Some(Either::Right(stream.stopped())),
+            Self::Quic(stream, _) => Ok(stream.stopped()),
+            Self::Tcp(stream) => Err(stream.stopped()),
             Self::Wrapped(stream) => return stream.current().stopped(),
-            Self::Ended => None,
         };
         async {
             match stopped {
-                Some(Either::Left(quic)) => match quic.await {
+                Ok(quic) => match quic.await {
                     Ok(None) => Ok(()),
                     Ok(Some(number)) => Err(StreamError::Reset(code(number.into_inner()))),
                     Err(StoppedError::ConnectionLost(error)) => Err(StreamError::ConnectionLost(error.into())),
                     Err(StoppedError::ZeroRttRejected) => Err(StreamError::Closed),
                 },
-                Some(Either::Right(tcp)) => tcp.await,
-                None => Ok(()),
+                Err(tcp) => tcp.await,
             }
         }
     }
@@ -310,8 +303,6 @@ pub(crate) enum RecvStream {
     Quic(quinn::RecvStream, Option<Box<StreamError>>),
     Tcp(tcp::RecvStream),
     Wrapped(Box<dyn RecvWrapper>),
-    /// The message is complete, and its stream is kept for the next one.
-    Ended,
 }
 
 impl RecvStream {
@@ -332,7 +323,6 @@ impl RecvStream {
             }
             Self::Tcp(stream) => stream.poll_read(cx),
             Self::Wrapped(stream) => stream.poll_read(cx),
-            Self::Ended => Poll::Ready(Ok(None)),
         }
     }
 
@@ -343,7 +333,6 @@ impl RecvStream {
             }
             Self::Tcp(stream) => stream.stop(number),
             Self::Wrapped(stream) => stream.stop(number),
-            Self::Ended => {}
         }
     }
 }

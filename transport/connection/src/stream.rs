@@ -12,13 +12,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use prost::Message;
 use starling_proto::ErrorCode;
-use starling_proto::frame::{Kind, MAX_ENVELOPE, MAX_PAYLOAD, MAX_TRAILERS, header};
+use starling_proto::frame::{Kind, MAX_PAYLOAD, MAX_TRAILERS, header};
 use starling_proto::hop_header::{DecodeHeader, EncodeHeader, HeaderCompression};
 use starling_proto::mesh::v1;
 
 use crate::raw_connection::{RecvStream, SendStream, SendWrapper};
-use crate::reuse::Turn;
-use crate::stream_decoder::{Decoder, Envelope, Frame, MalformedStream};
+use crate::stream_decoder::{Decoder, Frame, MalformedStream};
 use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
 
 /// Room for dozens of header messages. The buffer is reused once the peers have acknowledged everything in it.
@@ -29,14 +28,6 @@ const LENGTH_PREFIX: usize = 4;
 const MIN_FREE: usize = 1024;
 /// Up to this size, a chunk is copied after its frame header, which is cheaper than a second chunk.
 const MAX_COPIED: usize = 256;
-
-/// What ends with the first write of a message.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Ending {
-    Later,
-    Message,
-    Stream,
-}
 
 /// Sending half of a stream. If dropped before [`Self::finish`], the peer gets [`ErrorCode::Cancelled`], so that a
 /// truncated body never looks complete.
@@ -57,10 +48,6 @@ pub struct SendHalf {
     drop_code: ErrorCode,
     /// The stream has carried raw bytes.
     is_tunnel: bool,
-    /// Set on a reusable stream until the message begins.
-    turn: Option<Turn>,
-    /// Set if the message is in an envelope with a length. Finishing then keeps the stream open.
-    whole_turn: Option<Turn>,
 }
 
 impl SendHalf {
@@ -74,8 +61,6 @@ impl SendHalf {
             error: None,
             drop_code: ErrorCode::Cancelled,
             is_tunnel: false,
-            turn: None,
-            whole_turn: None,
         }
     }
 
@@ -91,53 +76,23 @@ impl SendHalf {
 
     /// Sends a header message, the first part of the body (may be empty), and the end of the stream if `fin`, in one
     /// write.
-    pub fn send_head_and(&mut self, head: impl EncodeHeader, data: Bytes, fin: bool) -> Sent<'_> {
-        self.send_start(head, data, if fin { Ending::Stream } else { Ending::Later })
-    }
-
-    /// Sends a complete message with a body of at most [`MAX_SMALL_BODY`](crate::MAX_SMALL_BODY). A
-    /// [reusable](Connection::open_reusable) stream stays open, and any other one ends.
-    ///
-    /// If the stream stays open, [`Self::stopped`] does not wait for the peer.
-    pub fn send_whole(&mut self, head: impl EncodeHeader, body: Bytes) -> Sent<'_> {
-        self.send_start(head, body, Ending::Message)
-    }
-
-    fn send_start(&mut self, head: impl EncodeHeader, mut data: Bytes, ending: Ending) -> Sent<'_> {
+    pub fn send_head_and(&mut self, head: impl EncodeHeader, mut data: Bytes, fin: bool) -> Sent<'_> {
         let mut first = data.split_to(data.len().min(MAX_PAYLOAD));
         let start = encoded(|buffer| {
-            // Placeholders for the lengths, which are known only after encoding.
-            let head_at = if self.turn.is_some() { 2 * LENGTH_PREFIX } else { LENGTH_PREFIX };
-            buffer.put_bytes(0, head_at);
+            // A placeholder for the length, which is known only after encoding.
+            buffer.put_u32(0);
             head.encode_to(buffer, &mut self.header_compression.lock());
-            let len = u32::try_from(buffer.len() - head_at).expect("a head is far below 4 GiB");
-            buffer[head_at - LENGTH_PREFIX..head_at].copy_from_slice(&len.to_be_bytes());
+            let len = u32::try_from(buffer.len() - LENGTH_PREFIX).expect("a head is far below 4 GiB");
+            buffer[..LENGTH_PREFIX].copy_from_slice(&len.to_be_bytes());
             if !first.is_empty() {
                 begin_data_frame(buffer, &mut first);
-            }
-
-            if let Some(turn) = self.turn.take() {
-                let len = buffer.len() - LENGTH_PREFIX + first.len();
-                buffer[..LENGTH_PREFIX].copy_from_slice(&self.envelope_prefix(turn, len, ending));
             }
         });
 
         self.write_frame(start, first);
         self.write_frames(data);
-        self.finish_if(ending != Ending::Later);
+        self.finish_if(fin);
         Sent(self)
-    }
-
-    /// Decides whether the stream stays open after a message that begins with `len` bytes.
-    fn envelope_prefix(&mut self, mut turn: Turn, len: usize, ending: Ending) -> [u8; LENGTH_PREFIX] {
-        let number = turn.number;
-        if ending != Ending::Message || len > MAX_ENVELOPE || !turn.reserve(len) {
-            return [number, 0, 0, 0];
-        }
-
-        self.whole_turn = Some(turn);
-        let [.., a, b, c] = len.to_be_bytes();
-        [number, a, b, c]
     }
 
     /// Sends part of the body, of any length, as one or more frames. Waits while the reader's window is full.
@@ -223,14 +178,6 @@ impl SendHalf {
         &self.stream
     }
 
-    pub(crate) fn begin_turn(&mut self, turn: Turn) {
-        self.turn = Some(turn);
-    }
-
-    pub(crate) fn into_stream(mut self) -> SendStream {
-        std::mem::replace(&mut self.stream, SendStream::Ended)
-    }
-
     /// A half of the same connection that sends on the result of `wrap`.
     pub(crate) fn wrap<W: SendWrapper + 'static>(self, wrap: impl FnOnce(Self) -> W) -> Self {
         let header_compression = Arc::clone(&self.header_compression);
@@ -313,9 +260,7 @@ impl SendHalf {
         } else {
             self.closed = true;
             self.finish_pending = false;
-            if let Some(turn) = self.whole_turn.take() {
-                turn.keep(std::mem::replace(&mut self.stream, SendStream::Ended));
-            } else if let Err(error) = self.stream.finish() {
+            if let Err(error) = self.stream.finish() {
                 self.error = Some(error);
             }
         }
@@ -356,26 +301,12 @@ pub struct RecvHalf {
     is_tunnel: bool,
     /// Read to the end, reset, or stopped.
     closed: bool,
-    /// Set on a reusable stream until the envelope of the response has arrived.
-    turn: Option<Turn>,
 }
 
 impl RecvHalf {
     pub(crate) fn new(stream: RecvStream, connection: Connection) -> Self {
-        Self::from_parts(stream, Decoder::new(), connection)
-    }
-
-    pub(crate) fn from_parts(stream: RecvStream, decoder: Decoder, connection: Connection) -> Self {
         connection.on_stream_opened();
-        Self { stream, decoder, connection, is_tunnel: false, closed: false, turn: None }
-    }
-
-    pub(crate) fn into_parts(mut self) -> (RecvStream, Decoder) {
-        (std::mem::replace(&mut self.stream, RecvStream::Ended), std::mem::replace(&mut self.decoder, Decoder::new()))
-    }
-
-    pub(crate) fn await_turn(&mut self, turn: Turn) {
-        self.turn = Some(turn);
+        Self { stream, decoder: Decoder::new(), connection, is_tunnel: false, closed: false }
     }
 
     /// Declares that the stream carries a connection. Unlike a request, it is not [abandoned](SendHalf::is_abandoned) if it
@@ -401,9 +332,7 @@ impl RecvHalf {
 
     fn poll_encoded_head(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, StreamError>> {
         loop {
-            if self.open_envelope()?
-                && let Some(head) = self.decoder.poll_head(limit)?
-            {
+            if let Some(head) = self.decoder.poll_head(limit)? {
                 return Poll::Ready(Ok(head));
             }
             if !ready!(self.poll_more(cx))? {
@@ -411,31 +340,6 @@ impl RecvHalf {
                 return Poll::Ready(Err(MalformedStream::Truncated("a head").into()));
             }
         }
-    }
-
-    /// Opens the envelope of a response, if one is due. Returns false if that needs more bytes.
-    #[inline]
-    fn open_envelope(&mut self) -> Result<bool, StreamError> {
-        if self.turn.is_none() {
-            return Ok(true);
-        }
-        let Some(envelope) = self.decoder.poll_envelope()? else { return Ok(false) };
-        self.on_envelope(envelope).map(|()| true)
-    }
-
-    fn on_envelope(&mut self, Envelope { number, content }: Envelope) -> Result<(), StreamError> {
-        let Some(turn) = self.turn.take_if(|turn| turn.number == number) else {
-            return Err(self.connection.on_wrong_turn());
-        };
-        let Some(content) = content else { return Ok(()) };
-        if !self.decoder.is_drained() {
-            return Err(self.connection.on_wrong_turn());
-        }
-
-        self.decoder.handle_chunk(content);
-        self.closed = true;
-        self.connection.idle_streams().push(std::mem::replace(&mut self.stream, RecvStream::Ended), turn);
-        Ok(())
     }
 
     /// Receives the next frame. Repeats [`Frame::End`] at the end.

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use starling_proto::decode;
-use starling_proto::frame::{HEADER_LEN, Kind, MAX_ENVELOPE, MAX_TRAILERS, parse_header};
+use starling_proto::frame::{HEADER_LEN, Kind, MAX_TRAILERS, parse_header};
 use starling_proto::mesh::v1;
 
 /// A frame after the header message.
@@ -14,15 +14,6 @@ pub enum Frame {
     Trailers(v1::Trailers),
     /// End of the stream.
     End,
-}
-
-/// A request or response on a reusable stream.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Envelope {
-    /// Number of the exchange.
-    pub(crate) number: u8,
-    /// `None`: the rest of the stream.
-    pub(crate) content: Option<Bytes>,
 }
 
 /// Why the bytes of a stream are invalid.
@@ -47,9 +38,6 @@ pub enum MalformedStream {
     /// Data after the trailers.
     #[error("bytes after the trailers")]
     AfterTrailers,
-    /// A message on a reusable stream does not belong to the current exchange.
-    #[error("a message is out of turn")]
-    OutOfTurn,
 }
 
 /// State between two chunks.
@@ -57,8 +45,6 @@ pub enum MalformedStream {
 enum State {
     /// At the start of a message or frame. The first `filled` bytes of its four-byte prefix have arrived.
     Start { bytes: [u8; HEADER_LEN], filled: usize },
-    /// Within an envelope.
-    Envelope { number: u8, filled: BytesMut, len: usize },
     /// Within a header message.
     Head { filled: BytesMut, len: usize },
     /// Within the payload of a DATA frame.
@@ -83,12 +69,7 @@ pub(crate) struct Decoder {
 
 impl Decoder {
     pub(crate) const fn new() -> Self {
-        Self::of(Bytes::new())
-    }
-
-    /// A decoder that begins with these bytes.
-    pub(crate) const fn of(chunk: Bytes) -> Self {
-        Self { chunk, state: START }
+        Self { chunk: Bytes::new(), state: START }
     }
 
     /// Adds the next bytes, after all earlier ones were consumed.
@@ -100,30 +81,6 @@ impl Decoder {
     /// Are all bytes consumed?
     pub(crate) fn is_drained(&self) -> bool {
         self.chunk.is_empty()
-    }
-
-    /// The next envelope; `None`: more bytes are needed.
-    #[inline]
-    pub(crate) fn poll_envelope(&mut self) -> Result<Option<Envelope>, MalformedStream> {
-        if let State::Start { .. } = self.state {
-            let Some([number, a, b, c]) = self.take_prefix() else { return Ok(None) };
-            let len = u32::from_be_bytes([0, a, b, c]) as usize;
-            if len > MAX_ENVELOPE {
-                return Err(MalformedStream::TooLarge { what: "an envelope", size: len, limit: MAX_ENVELOPE });
-            }
-            if self.chunk.len() >= len {
-                return Ok(Some(Envelope { number, content: (len > 0).then(|| self.chunk.split_to(len)) }));
-            }
-            self.state = State::Envelope { number, filled: BytesMut::with_capacity(len.min(MAX_RESERVE)), len };
-        }
-
-        let State::Envelope { number, filled, len } = &mut self.state else { return Err(MalformedStream::OutOfTurn) };
-        if !gather(filled, *len, &mut self.chunk) {
-            return Ok(None);
-        }
-        let envelope = Envelope { number: *number, content: Some(std::mem::take(filled).freeze()) };
-        self.state = START;
-        Ok(Some(envelope))
     }
 
     /// The next header message without its length prefix; `None`: more bytes are needed.
@@ -183,7 +140,7 @@ impl Decoder {
                 }
                 State::Done if self.chunk.is_empty() => return Ok(None),
                 State::Done => return Err(MalformedStream::AfterTrailers),
-                State::Head { .. } | State::Envelope { .. } => return Err(MalformedStream::Truncated("a head")),
+                State::Head { .. } => return Err(MalformedStream::Truncated("a head")),
             }
         }
     }
@@ -199,7 +156,6 @@ impl Decoder {
         match &self.state {
             State::Start { filled: 0, .. } | State::Data { left: 0 } | State::Skip { left: 0 } | State::Done => Ok(()),
             State::Start { .. } => Err(MalformedStream::Truncated("a length")),
-            State::Envelope { .. } => Err(MalformedStream::Truncated("an envelope")),
             State::Head { .. } => Err(MalformedStream::Truncated("a head")),
             State::Data { .. } => Err(MalformedStream::Truncated("a piece of the body")),
             State::Trailers { .. } => Err(MalformedStream::Truncated("trailers")),

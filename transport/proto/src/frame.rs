@@ -15,8 +15,6 @@ pub const MAX_PAYLOAD: usize = (1 << 24) - 1;
 pub const MAX_TRAILERS: usize = 64 * 1024;
 /// Maximum size of a `StreamHeader` or `ResponseHead`, in bytes: twice the usual header limit of HTTP servers.
 pub const MAX_HEAD: usize = 128 * 1024;
-/// Maximum content of an envelope on a reusable stream, in bytes: a head and a small body.
-pub const MAX_ENVELOPE: usize = 2 * MAX_HEAD;
 
 /// Kind of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -187,7 +187,6 @@ pub struct ResponseHeaderFields<F> {
     pub content_length: Option<u64>,
     pub load: v1::Load,
     pub tunnel: u64,
-    pub offers_reuse: bool,
 }
 
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for ResponseHeaderFields<F> {
@@ -200,7 +199,6 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for ResponseHead
         prost::encoding::message::encode(8, &self.load, buffer);
         bytes(buffer, 13, &self.reason);
         number(buffer, 14, self.tunnel);
-        number(buffer, 16, self.offers_reuse.into());
         put_acknowledged(buffer, RESPONSE_ACK_TAG, compression);
     }
 }
@@ -377,7 +375,6 @@ mod tests {
                 charged,
                 resumable,
                 resumes: 0,
-                is_reusable: false,
                 closes: !resumable,
                 names_instance: charged,
                 link_loss: if charged { v1::LinkLoss::Wait } else { v1::LinkLoss::Leave }.into(),
@@ -441,7 +438,7 @@ mod tests {
                     1 => late.push((request, written)),
                     _ => prop_assert_eq!(v1::StreamHeader::read(written, MAX_HEAD, &mut there).unwrap(), request),
                 }
-                let answer = ResponseHeaderFields { status: 200, reason: Bytes::new(), headers: borrowed(&fields), no_body: false, content_length: None, load, tunnel: 0, offers_reuse: true };
+                let answer = ResponseHeaderFields { status: 200, reason: Bytes::new(), headers: borrowed(&fields), no_body: false, content_length: None, load, tunnel: 0 };
                 let read = v1::ResponseHead::read(encoded(answer, &mut there), MAX_HEAD, &mut here).unwrap();
                 prop_assert_eq!((read.headers, read.load), (headers(&fields), Some(load)));
             }
@@ -459,10 +456,10 @@ mod tests {
             load in proptest::option::of(load()),
             (relay, takes_over) in any::<(u64, bool)>(),
         ) {
-            let request = v1::StreamHeader { relay, takes_over, speculative: !takes_over, is_reusable: takes_over, ..request };
+            let request = v1::StreamHeader { relay, takes_over, speculative: !takes_over, ..request };
             let compression = &mut HeaderCompression::default();
             prop_assert_eq!(&v1::StreamHeader::read(encoded(&request, compression), MAX_HEAD, compression).unwrap(), &request);
-            let answer = v1::ResponseHead { status, headers: headers(&fields), error, detail, load, offers_reuse: takes_over, ..Default::default() };
+            let answer = v1::ResponseHead { status, headers: headers(&fields), error, detail, load, ..Default::default() };
             prop_assert_eq!(&v1::ResponseHead::read(encoded(&answer, compression), MAX_HEAD, compression).unwrap(), &answer);
         }
 
@@ -482,7 +479,7 @@ mod tests {
                 prop_assert_eq!((read.headers.get("a"), read.invalid_header), expected);
 
                 // It acknowledges the new entries.
-                let answer = ResponseHeaderFields { status: 200, reason: Bytes::new(), headers: borrowed(&[]), no_body: true, content_length: None, load: v1::Load::default(), tunnel: 0, offers_reuse: true };
+                let answer = ResponseHeaderFields { status: 200, reason: Bytes::new(), headers: borrowed(&[]), no_body: true, content_length: None, load: v1::Load::default(), tunnel: 0 };
                 v1::ResponseHead::read(encoded(answer, &mut there), MAX_HEAD, &mut here).unwrap();
             }
         }
@@ -533,7 +530,6 @@ mod tests {
                 content_length: None,
                 load,
                 tunnel: 0,
-                offers_reuse: false,
             };
             v1::ResponseHead::read(encoded(answer, &mut there), MAX_HEAD, &mut here).unwrap();
         }

@@ -212,7 +212,6 @@ fn hop_head<'h>(
         content_length: head.content_length,
         load: inbound.load(),
         tunnel: inbound.tunnel,
-        offers_reuse: false,
     }
 }
 
@@ -240,7 +239,7 @@ async fn forward_response(
     let _streaming = head.content_length.is_none().then(|| inbound.drain_hold.streaming());
     let head = hop_head(inbound, head, no_body);
     exchange
-        .while_sending(inbound.begin_response(send, head, data, is_complete))
+        .while_sending(send.send_head_and(head, data, is_complete))
         .await
         .map_err(exchange_failure)?
         .map_err(cancelled)?;

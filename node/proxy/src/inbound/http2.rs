@@ -263,9 +263,8 @@ async fn forward_response(
         content_length,
         load: inbound.load(),
         tunnel: 0,
-        offers_reuse: false,
     };
-    send_body.while_sending(inbound.begin_response(send, head, data, ended)).await.map_err(cancelled)?;
+    send_body.while_sending(send.send_head_and(head, data, ended)).await.map_err(cancelled)?;
 
     // The data was forwarded: the application may send as much again.
     let _ = body.flow_control().release_capacity(len);

@@ -9,12 +9,12 @@ use futures_util::future::poll_immediate;
 use http::{HeaderMap, Method};
 use starling_balancing::{ConcurrencyPermit, Deadline, Outcome};
 use starling_connection::drain::DrainHold;
-use starling_connection::{MAX_SMALL_BODY, RecvHalf, SendHalf, Sent, StreamError};
+use starling_connection::{RecvHalf, SendHalf, StreamError};
 use starling_http::error_response::{self, ErrorFormat};
 use starling_http::{Failure, headers};
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
-use starling_proto::hop_header::{Head, ResponseHeaderFields};
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Priority, Protocol};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest, TraceContext};
@@ -190,22 +190,6 @@ impl InboundRequest {
         }
         if let Some(served) = &self.served {
             served.on_response(now);
-        }
-    }
-
-    /// Sends the head of the application's response with the `data` that has arrived, which may be the whole body.
-    pub(super) fn begin_response<'s, 'h>(
-        &self,
-        send: &'s mut SendHalf,
-        head: ResponseHeaderFields<impl Iterator<Item = (&'h [u8], &'h [u8])>>,
-        data: Bytes,
-        is_complete: bool,
-    ) -> Sent<'s> {
-        // A draining node waits until the response is received, and only the end of the stream shows that.
-        if is_complete && data.len() <= MAX_SMALL_BODY && !self.drain_hold.is_draining() {
-            send.send_whole(ResponseHeaderFields { offers_reuse: true, ..head }, data)
-        } else {
-            send.send_head_and(head, data, is_complete)
         }
     }
 

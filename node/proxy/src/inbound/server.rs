@@ -9,7 +9,7 @@ use futures_util::future::{BoxFuture, Either, select};
 use rand::Rng;
 use starling_balancing::Cluster;
 use starling_connection::drain::DrainHold;
-use starling_connection::{Connection, Exchanges, RecvHalf, SendHalf};
+use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_http::Failure;
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::{Permit, check_identity};
@@ -43,23 +43,11 @@ pub(crate) async fn serve(context: Arc<Context>, connection: Connection) {
         announce_retirement(&caller).await
     }));
 
-    while let Some(stream) = connection.accept().await {
-        assign(&context, stream);
-    }
-}
-
-/// Serves each request of a reusable stream like a stream of its own. This task is small, so an idle stream costs little.
-async fn serve_exchanges(context: Arc<Context>, mut exchanges: Exchanges) {
-    while let Some(stream) = exchanges.next().await {
-        assign(&context, stream);
-    }
-}
-
-/// Passes a stream to a task of the pool.
-fn assign(context: &Arc<Context>, (send, recv): (SendHalf, RecvHalf)) {
-    let peer = Arc::clone(recv.connection().peer());
-    if let Err(stream) = context.stream_tasks.assign(IncomingStream { peer, send, recv }) {
-        tokio::spawn(serve_streams(Arc::clone(context), stream));
+    while let Some((send, recv)) = connection.accept().await {
+        let peer = Arc::clone(connection.peer());
+        if let Err(stream) = context.stream_tasks.assign(IncomingStream { peer, send, recv }) {
+            tokio::spawn(serve_streams(Arc::clone(&context), stream));
+        }
     }
 }
 
@@ -126,10 +114,6 @@ async fn serve_stream(
         Ok(head) => head,
         Err(code) => return reject_without_head(context, send, recv, code),
     };
-    if head.is_reusable {
-        tokio::spawn(serve_exchanges(Arc::clone(context), Exchanges::new(send, recv)));
-        return;
-    }
 
     let (AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold, claimed) =
         match admit_stream(context, slot, recv.connection(), &mut head, &mut send).await {

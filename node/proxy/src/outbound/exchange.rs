@@ -15,9 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use starling_balancing::recovery::OnLoss;
 use starling_balancing::{Outcome, Pick, RetryPolicy};
-use starling_connection::{
-    CloseReason, Connection, MAX_SMALL_BODY, OutstandingRequest, RecvHalf, SendHalf, StreamError,
-};
+use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::bulk_prediction::MIN_LARGE_BYTES;
 use starling_http::{Failure, headers};
 use starling_proto::hop_header::{Head, RequestHeaderFields};
@@ -90,8 +88,6 @@ struct Sent<'r> {
     primary: Option<Connection>,
     outstanding: OutstandingRequest,
     at: Instant,
-    /// The request has left in one small write, so its stream could be reused.
-    is_small: bool,
     /// The part of the body that did not leave with the head.
     body_transfer: Option<BodyTransfer>,
     /// When `backendRequest` of the rule expires.
@@ -224,7 +220,6 @@ impl<'r> Exchange<'r> {
             unreachable!("it has a response")
         };
 
-        sent.recv.connection().on_exchange(sent.is_small && head.offers_reuse);
         if head.over_quota {
             request.charges.on_not_charged();
         }
@@ -308,8 +303,7 @@ impl Link {
         let connection = select::ready_connection(request.context, endpoint, request.size, now)?;
         let caller_pod =
             select::check_egress(request.context, request.head.caller, request.to, &connection, endpoint).ok()?;
-        let reusable = if request.head.is_upgrade() { None } else { connection.open_reusable() };
-        let (send, recv) = reusable.or_else(|| connection.open().now_or_never()?.ok())?;
+        let (send, recv) = connection.open().now_or_never()?.ok()?;
 
         request.observer.lock().on_attempt(endpoint);
         Some(Self { send, recv, primary: None, caller_pod })
@@ -351,7 +345,6 @@ impl Sent<'_> {
             primary,
             outstanding,
             at: now,
-            is_small: false,
             body_transfer: None,
             attempt_end: None,
             lost: None,
@@ -375,9 +368,7 @@ impl Sent<'_> {
             request.charges.on_sent(),
         );
         let head = RequestHeaderFields { link_loss: attempt.link_loss(), ..head };
-        sent.is_small = is_all && data.len() <= MAX_SMALL_BODY;
-        let writing = if sent.is_small { send.send_whole(head, data) } else { send.send_head_and(head, data, is_all) };
-        let written = writing.now_or_never();
+        let written = send.send_head_and(head, data, is_all).now_or_never();
         if is_all {
             request.on_sent();
         }

@@ -187,7 +187,6 @@ fn read_request(
             40 => head.closes = value.bool()?,
             41 => head.names_instance = value.bool()?,
             42 => head.link_loss = value.u32()?.cast_signed(),
-            43 => head.is_reusable = value.bool()?,
             REQUEST_ACK_TAG => compression.encoder.on_acknowledged(value.fixed64()?),
             _ => {}
         }
@@ -223,7 +222,6 @@ fn read_response(
             13 => head.reason = message.slice_ref(value.bytes()?),
             14 => head.tunnel = value.u64()?,
             15 => head.link_down = value.bool()?,
-            16 => head.offers_reuse = value.bool()?,
             RESPONSE_ACK_TAG => compression.encoder.on_acknowledged(value.fixed64()?),
             _ => {}
         }

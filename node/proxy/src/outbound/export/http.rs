@@ -184,6 +184,5 @@ fn fields(
         content_length: head.content_length,
         load,
         tunnel: 0,
-        offers_reuse: false,
     }
 }
