@@ -41,9 +41,11 @@ pub(crate) use local::{
 };
 pub(crate) use notices::{Pausable, Pauses, announce_retirement};
 pub(crate) use pause::{MAX_PAUSE_TIME, Paused};
+use starling_connection::TLS_RECORD_PAYLOAD;
 use starling_connection::drain::DrainHold;
 use starling_connection::{CloseReason, Connection, LossMeter, RecvHalf, SendHalf};
 use starling_host::half_close;
+use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
@@ -409,10 +411,10 @@ impl Relay<'_> {
                 return Ok(());
             };
 
-            // Forwards everything that is available in one write, so that the reader wakes up once.
+            // Forwards what is available in one write, so that the reader wakes up once. A larger write would take two packets.
             let mut length = first.len();
             unwritten.push(first);
-            while length < MAX_BYTES_PER_TURN
+            while length + TLS_RECORD_PAYLOAD <= MAX_READ_SIZE
                 && unwritten.len() < MAX_BUFFERS
                 && let Some(Ok(Some(bytes))) = hop_source.next().now_or_never()
             {

@@ -69,5 +69,5 @@ pub use stream_decoder::{Frame, MalformedStream};
 pub use tls::{Tls, TlsError};
 pub use verifier::Expected;
 
-/// Maximum payload of one TLS record on connections over TCP, in bytes.
+/// Maximum number of bytes of a stream in one TLS record on connections over TCP.
 pub const TLS_RECORD_PAYLOAD: usize = mux::MAX_PAYLOAD;

@@ -19,16 +19,17 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::Sleep;
 
-use self::tls_stream::{HandshakeOutput, TlsStream};
+use self::tls_stream::{HandshakeOutput, MAX_BATCH, TlsStream};
 use crate::link_faults::{LinkFaults, TcpLink};
-use crate::mux::{Direction, FlowControlLimits, Mux, RecordBuffer, StreamId};
+use crate::mux::{Direction, FlowControlLimits, MAX_PAYLOAD, Mux, RECORD, RecordBuffer, StreamId};
 use crate::{Alpn, CloseReason, Limits, StreamError};
 
 /// Maximum unsent data in the kernel, in bytes, so that urgent frames are not delayed.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT: u32 = 128 << 10;
-/// Maximum number of bytes of all streams waiting for the socket. A pause of a tunnel must first deliver them.
-const MAX_QUEUED: usize = 2 * MAX_BYTES_PER_POLL;
+/// Maximum number of bytes of all streams waiting for the socket. A pause of a tunnel must first deliver them. It is two whole
+/// writes, because any rest would need a write of its own.
+const MAX_QUEUED: usize = 2 * MAX_BATCH * MAX_PAYLOAD;
 /// Maximum growth of a stream's window, as a factor.
 const MAX_WINDOW_GROWTH: u32 = 8;
 /// Maximum growth of all windows together, in bytes, since idle readers keep their data.
@@ -36,7 +37,7 @@ const MAX_TOTAL_GROWTH: u64 = 16 << 20;
 /// Time for the peer to close its side. Data that it sends after that makes the kernel drop our last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of bytes in each direction before other tasks run, about 0.1 ms.
-const MAX_BYTES_PER_POLL: usize = 64 << 10;
+const MAX_BYTES_PER_POLL: usize = MAX_BATCH * RECORD;
 /// Each received record counts as at least this many bytes toward `MAX_BYTES_PER_POLL`, so that tiny records cannot block
 /// other tasks.
 const MIN_RECORD_COST: usize = 1 << 10;

@@ -810,3 +810,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn frame_of_a_released_node_may_fill_a_whole_tls_record() {
+    let window = 1 << 20;
+    let bounds = FlowControlLimits {
+        first_window: window,
+        stream_window: window,
+        stream_window_max: window,
+        window: window.into(),
+        ..BOUNDS
+    };
+
+    for (len, is_valid) in [(16_372, true), (16_373, false)] {
+        let mut bench = Bench::with(bounds);
+        let id = bench.ends[0].open(Direction::Both).unwrap().unwrap();
+        let mut input = BytesMut::new();
+        frame::put_data(&mut input, id, len, false);
+        input.resize(frame::HEADER + len, 0);
+
+        bench.ends[1].handle_input(&mut input, bench.now);
+        assert_eq!(bench.ends[1].close_reason().is_none(), is_valid, "{len}");
+    }
+}

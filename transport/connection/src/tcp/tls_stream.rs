@@ -23,7 +23,7 @@ use crate::mux::RECORD;
 use crate::verifier::SERVER_NAME;
 
 /// Maximum number of records in one write, so that urgent frames are not delayed.
-const MAX_BATCH: usize = 4;
+pub(super) const MAX_BATCH: usize = 4;
 /// Bytes that TLS 1.3 adds to each record: header, content type and authentication tag.
 const RECORD_OVERHEAD: usize = 5 + 1 + 16;
 /// Buffer sizes for low and high throughput, in bytes.
