@@ -15,7 +15,7 @@ from processes import Trouble, accepts, ended, own, run as finish, until
 
 PROGRAMS = ["mariadbd:mariadb-server", "mariadb-install-db:mariadb-server", "mariadb:mariadb-client", "mariadb-slap:mariadb-client"]
 LIMIT_S = 100
-USER = "mysql"
+USER = "nobody"
 # A greeting that waits for the client would take a detection's whole time-out each time; this is loopback.
 GREETING_S = 0.25
 
