@@ -4,12 +4,14 @@
 //! - [`Pauses`]: stops a relay without losing a byte, when one of its agents restarts
 //! - [`LinkEnd`]: a link gateway's part in a pause
 //! - [`Handover`]: moves a busy relay from QUIC to a TCP connection of its own
+//! - [`BodyMoves`]: does the same for the body of a request or response
 //! - [`Replay`]: starts a failed relay again at another endpoint
 //! - [`direct`]: between two local connections
 //! - [`datagrams`]: UDP flows
 //! - [`SlowReaders`]: timeouts for clients that do not read
 
 mod activity;
+mod body_moves;
 mod crossing;
 pub(crate) mod datagrams;
 pub(crate) mod direct;
@@ -28,6 +30,7 @@ use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+pub(crate) use body_moves::BodyMoves;
 use bytes::Bytes;
 pub(crate) use first_bytes::{FirstBytes, is_http_greeting, wait_for_use};
 use futures_util::FutureExt;

@@ -194,6 +194,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Shard, 
 
     // Start the background tasks.
     tokio::spawn(dial_on_request(Arc::clone(&inbound), Arc::clone(&dialer), tls));
+    tokio::spawn(Arc::clone(&inbound.state.body_moves).run(pool.clone(), Arc::clone(&inbound.state.telemetry)));
     tokio::spawn(expire_idle(Arc::clone(&inbound)));
     tokio::spawn(inbound::recheck_permits(Arc::clone(&inbound)));
     tokio::spawn(keep_connected(Arc::clone(&outbound), config.directory.clone()));

@@ -22,7 +22,7 @@ use crate::pods::filter::SharedPodFilter;
 use crate::public_sites::PublicSites;
 use crate::refused_proxy_header::LastRefusedProxyHeader;
 use crate::relay::datagrams::FlowSettings;
-use crate::relay::{Handovers, Pausable, Pauses};
+use crate::relay::{BodyMoves, Handovers, Pausable, Pauses};
 use crate::settings::Settings;
 
 /// State shared by all shards. Each part is immutable, atomic, or replaced as a whole, so that requests take no lock.
@@ -63,6 +63,8 @@ pub struct ProxyState {
     pub(crate) context_propagation: Arc<ContextPropagation>,
     /// TCP relays that moved to dedicated connections.
     pub(crate) handovers: Arc<Handovers>,
+    /// Bodies that can move to dedicated connections.
+    pub(crate) body_moves: Arc<BodyMoves>,
     /// TCP relays that can pause.
     pub(crate) pauses: Arc<Pauses>,
     /// Predicts which responses are large.
@@ -92,6 +94,8 @@ impl ProxyState {
             move || parking.publish()
         });
 
+        let handovers = Arc::default();
+        let (pauses, moving_responses) = Pauses::new();
         Self {
             settings: ArcSwap::from_pointee(Settings::new(config, attestor)),
             discovery,
@@ -110,8 +114,9 @@ impl ProxyState {
             links: Links::default(),
             pod_filter: SharedPodFilter::default(),
             context_propagation: Arc::default(),
-            handovers: Arc::default(),
-            pauses: Arc::default(),
+            body_moves: Arc::new(BodyMoves::new(Arc::clone(&handovers), moving_responses)),
+            handovers,
+            pauses: Arc::new(pauses),
             bulk_predictor: Arc::default(),
         }
     }

@@ -120,6 +120,7 @@ impl Heads {
             no_body: true,
             content_length: None,
             upgrade: b"",
+            relay: 0,
             takes_interim: true,
             time_runs: false,
             own_deadline_ms: None,

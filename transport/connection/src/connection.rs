@@ -74,6 +74,7 @@ impl Connection {
             probing_port: tokio::sync::Mutex::default(),
             draining: AtomicBool::new(false),
             is_retired: AtomicBool::new(false),
+            moves_bodies: AtomicBool::new(false),
             stream_resets: AtomicUsize::new(0),
             datagrams: Arc::default(),
             header_compression: Arc::default(),
@@ -469,6 +470,16 @@ impl Connection {
         self.0.outage_changed.notify_waiters();
     }
 
+    /// Whether the serving node has announced that request bodies may [move](crate::Moves).
+    pub fn moves_bodies(&self) -> bool {
+        self.0.moves_bodies.load(Ordering::Relaxed)
+    }
+
+    /// That announcement was sent or received.
+    pub fn on_moves_announced(&self) {
+        self.0.moves_bodies.store(true, Ordering::Relaxed);
+    }
+
     /// The peer reset a stream. quinn keeps some 80 bytes for each reset stream while the connection lives (0.11.12:
     /// `Connection::stopped`), so a connection with many resets is replaced. Remove this once quinn is fixed.
     pub(crate) fn on_reset(&self) {
@@ -529,6 +540,7 @@ pub(crate) struct ConnectionInner {
     /// The peer is draining or accepts no more streams on this connection.
     draining: AtomicBool,
     is_retired: AtomicBool,
+    moves_bodies: AtomicBool,
     /// Streams reset by the peer.
     stream_resets: AtomicUsize,
     datagrams: Arc<DatagramRouter>,

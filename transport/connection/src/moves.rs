@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, frame};
+use starling_proto::{ErrorCode, SpiffeId, frame};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::bulk_meter::{LossMeter, RateMeter};
@@ -36,6 +36,8 @@ const MAX_REQUESTS: usize = 64;
 pub struct Move {
     /// Identifies the stream on both sides of its connection.
     pub stream: u64,
+    /// The connection that the stream uses so far.
+    pub connection: Connection,
     successor: oneshot::Sender<(SendHalf, RecvHalf)>,
 }
 
@@ -46,12 +48,12 @@ impl Move {
     }
 }
 
-/// The movable streams of one connection.
+/// A set of movable streams.
 #[derive(Debug)]
 pub struct Moves {
     requests: mpsc::Sender<Move>,
-    /// The receivers that have no successor yet.
-    receivers: Mutex<BTreeMap<u64, oneshot::Sender<RecvHalf>>>,
+    /// The receivers that have no successor yet, by their number and their peer.
+    receivers: Mutex<BTreeMap<(u64, SpiffeId), oneshot::Sender<RecvHalf>>>,
 }
 
 impl Moves {
@@ -61,15 +63,16 @@ impl Moves {
         (Arc::new(Self { requests, receivers: Mutex::default() }), requested)
     }
 
-    /// Makes a new stream movable in both directions, if it uses QUIC.
+    /// Makes a new stream movable in both directions, if it uses QUIC. Its number is its ID, so all streams must be of one connection.
     pub fn adopt(self: &Arc<Self>, (send, mut recv): (SendHalf, RecvHalf)) -> (SendHalf, RecvHalf) {
         let RecvStream::Quic(quic, _) = recv.stream_mut() else { return (send, recv) };
         let stream = quic.id().into();
-        let connection = recv.connection().clone();
-        let (successor, offered) = oneshot::channel();
-        self.receivers.lock().insert(stream, successor);
+        (self.adopt_sender(stream, send, recv.connection()), self.adopt_receiver(stream, recv))
+    }
 
-        let send = send.wrap(|send| MovableSend {
+    /// Makes a sending half of `connection` movable. It must not have sent anything.
+    pub fn adopt_sender(self: &Arc<Self>, stream: u64, send: SendHalf, connection: &Connection) -> SendHalf {
+        send.wrap(|send| MovableSend {
             stream,
             moves: Arc::clone(self),
             connection: connection.clone(),
@@ -77,22 +80,37 @@ impl Moves {
             rate: RateMeter::new(0, Instant::now()),
             loss: LossMeter::default(),
             state: SendState::First { send, requested: None },
-        });
-        let receiver = MovableRecv {
+        })
+    }
+
+    /// Lets a receiving half take a successor.
+    pub fn adopt_receiver(self: &Arc<Self>, stream: u64, recv: RecvHalf) -> RecvHalf {
+        let (successor, offered) = oneshot::channel();
+        self.receivers.lock().insert(key(stream, recv.connection()), successor);
+
+        recv.wrap(|first, received| MovableRecv {
             stream,
             moves: Arc::clone(self),
-            first: recv,
-            received: 0,
+            first,
+            received,
             successor: Successor::Possible(offered),
-        };
-        (send, RecvHalf::new(RecvStream::Wrapped(Box::new(receiver)), connection))
+        })
+    }
+
+    /// Whether the peer of `connection` could continue this stream on a successor.
+    pub fn takes_successor(&self, stream: u64, connection: &Connection) -> bool {
+        self.receivers.lock().contains_key(&key(stream, connection))
     }
 
     /// Lets the peer continue one of its streams on `successor`. False if the stream has ended, or has had a successor.
     pub fn offer(&self, stream: u64, successor: RecvHalf) -> bool {
-        let receiver = self.receivers.lock().remove(&stream);
+        let receiver = self.receivers.lock().remove(&key(stream, successor.connection()));
         receiver.is_some_and(|receiver| receiver.send(successor).is_ok())
     }
+}
+
+fn key(stream: u64, connection: &Connection) -> (u64, SpiffeId) {
+    (stream, connection.peer().spiffe.clone())
 }
 
 #[derive(Debug)]
@@ -142,8 +160,8 @@ impl MovableSend {
     fn request_move(&mut self) {
         if let SendState::First { requested: requested @ None, .. } = &mut self.state {
             let (successor, answer) = oneshot::channel();
-            *requested =
-                self.moves.requests.try_send(Move { stream: self.stream, successor }).is_ok().then_some(answer);
+            let request = Move { stream: self.stream, connection: self.connection.clone(), successor };
+            *requested = self.moves.requests.try_send(request).is_ok().then_some(answer);
         }
     }
 }
@@ -288,7 +306,7 @@ impl RecvWrapper for MovableRecv {
 
 impl Drop for MovableRecv {
     fn drop(&mut self) {
-        self.moves.receivers.lock().remove(&self.stream);
+        self.moves.receivers.lock().remove(&key(self.stream, self.first.connection()));
     }
 }
 

@@ -16,7 +16,7 @@ use starling_proto::frame::{Kind, MAX_PAYLOAD, MAX_TRAILERS, header};
 use starling_proto::hop_header::{DecodeHeader, EncodeHeader, HeaderCompression};
 use starling_proto::mesh::v1;
 
-use crate::raw_connection::{RecvStream, SendStream, SendWrapper};
+use crate::raw_connection::{RecvStream, RecvWrapper, SendStream, SendWrapper};
 use crate::stream_decoder::{Decoder, Frame, MalformedStream};
 use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
 
@@ -101,6 +101,19 @@ impl SendHalf {
         Sent(self)
     }
 
+    /// Like [`Self::send_data`]. A [movable](crate::Moves) stream also waits for the network, which shows whether packet loss slows
+    /// it down.
+    ///
+    /// # Errors
+    /// Those of [`Sent`].
+    pub async fn send_paced(&mut self, data: Bytes) -> Result<(), StreamError> {
+        self.send_data(data).await?;
+        if matches!(self.stream, SendStream::Wrapped(_)) {
+            self.wait_for_network().await;
+        }
+        Ok(())
+    }
+
     /// Completes the writes for which the reader had no room before.
     pub fn flush(&mut self) -> Sent<'_> {
         Sent(self)
@@ -181,7 +194,10 @@ impl SendHalf {
     /// A half of the same connection that sends on the result of `wrap`.
     pub(crate) fn wrap<W: SendWrapper + 'static>(self, wrap: impl FnOnce(Self) -> W) -> Self {
         let header_compression = Arc::clone(&self.header_compression);
-        Self::new(SendStream::Wrapped(Box::new(wrap(self))), header_compression)
+        let drop_code = self.drop_code;
+        let mut outer = Self::new(SendStream::Wrapped(Box::new(wrap(self))), header_compression);
+        outer.drop_code = drop_code;
+        outer
     }
 
     /// Writes raw bytes like [`SendStream::poll_write`], after all that was passed before.
@@ -301,12 +317,25 @@ pub struct RecvHalf {
     is_tunnel: bool,
     /// Read to the end, reset, or stopped.
     closed: bool,
+    /// Bytes taken from `stream`.
+    received: u64,
 }
 
 impl RecvHalf {
     pub(crate) fn new(stream: RecvStream, connection: Connection) -> Self {
         connection.on_stream_opened();
-        Self { stream, decoder: Decoder::new(), connection, is_tunnel: false, closed: false }
+        Self { stream, decoder: Decoder::new(), connection, is_tunnel: false, closed: false, received: 0 }
+    }
+
+    /// A half that continues with the bytes of the result of `wrap`, which also gets the number of bytes taken so far.
+    pub(crate) fn wrap<W: RecvWrapper + 'static>(mut self, wrap: impl FnOnce(Self, u64) -> W) -> Self {
+        let decoder = std::mem::replace(&mut self.decoder, Decoder::new());
+        let connection = self.connection.clone();
+        let received = self.received;
+
+        let mut outer = Self::new(RecvStream::Wrapped(Box::new(wrap(self, received))), connection);
+        outer.decoder = decoder;
+        outer
     }
 
     /// Declares that the stream carries a connection. Unlike a request, it is not [abandoned](SendHalf::is_abandoned) if it
@@ -408,6 +437,7 @@ impl RecvHalf {
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, StreamError>> {
         Poll::Ready(match ready!(self.stream.poll_read(cx)) {
             Ok(Some(chunk)) => {
+                self.received += chunk.len() as u64;
                 self.decoder.handle_chunk(chunk);
                 Ok(true)
             }

@@ -64,6 +64,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub upgrade: &'a [u8],
     pub resumable: bool,
     pub takes_interim: bool,
+    pub relay: u64,
     pub time_runs: bool,
     pub tells_taken: bool,
     pub client_connection: u64,
@@ -106,6 +107,7 @@ impl<'a, F> RequestHeaderFields<'a, F> {
             closes: head.closes,
             resumable: head.resumable,
 
+            relay: 0,
             instance: 0,
             attempt: 0,
             names_instance: false,
@@ -150,6 +152,9 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         number(buffer, 17, self.instance.into());
         bytes(buffer, 18, self.upgrade);
         number(buffer, 19, self.takes_interim.into());
+        if self.relay != 0 {
+            prost::encoding::fixed64::encode(20, &self.relay, buffer);
+        }
         number(buffer, 23, self.time_runs.into());
         number(buffer, 25, self.tells_taken.into());
         number(buffer, 26, self.client_connection);
@@ -358,7 +363,7 @@ mod tests {
                 instance,
                 upgrade: upgrade.into(),
                 takes_interim,
-                relay: 0,
+                relay: if mirrored { client_connection } else { 0 },
                 takes_over: false,
                 time_runs,
                 tells_taken,
@@ -404,6 +409,7 @@ mod tests {
             upgrade: &message.upgrade,
             resumable: message.resumable,
             takes_interim: message.takes_interim,
+            relay: message.relay,
             time_runs: message.time_runs,
             tells_taken: message.tells_taken,
             client_connection: message.client_connection,

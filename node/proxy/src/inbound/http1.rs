@@ -278,7 +278,7 @@ async fn forward_body(
         let sent = match piece {
             Piece::Data(data) => {
                 observer.on_response_data(data.len());
-                exchange.while_sending(send.send_data(data)).await
+                exchange.while_sending(send.send_paced(data)).await
             }
             Piece::Trailers(trailers) => exchange.while_sending(send.send_trailers(&trailers)).await,
             Piece::End => Ok(send.finish()),

@@ -310,7 +310,7 @@ async fn forward_response(
         let data = coalesce(data, || next_small_piece(&mut body, &mut next_data));
         observer.on_response_data(data.len());
         let len = data.len();
-        send_body.while_sending(send.send_data(data)).await.map_err(cancelled)?;
+        send_body.while_sending(send.send_paced(data)).await.map_err(cancelled)?;
         let _ = body.flow_control().release_capacity(len);
     }
     observer.on_done();

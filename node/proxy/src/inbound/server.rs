@@ -114,6 +114,9 @@ async fn serve_stream(
         Ok(head) => head,
         Err(code) => return reject_without_head(context, send, recv, code),
     };
+    if head.takes_over && head.protocol() == v1::Protocol::Http {
+        return out_of_line(|| context.state.body_moves.take_over(&head, send, recv)).await;
+    }
 
     let (AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold, claimed) =
         match admit_stream(context, slot, recv.connection(), &mut head, &mut send).await {
@@ -403,9 +406,12 @@ fn admit(
 }
 
 /// Passes a request to an application that speaks `protocol`, within its quota and its concurrency limit.
-async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: SendHalf, recv: RecvHalf) {
+async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: SendHalf, mut recv: RecvHalf) {
     if send.is_abandoned() {
         return;
+    }
+    if inbound.head.relay != 0 && inbound.head.upgrade.is_empty() {
+        (send, recv) = inbound.context.state.body_moves.adopt_served(&inbound.head, send, recv);
     }
 
     let mut observer = inbound.observe();

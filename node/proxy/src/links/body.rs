@@ -43,8 +43,7 @@ pub(crate) async fn forward(
                         None
                     }
                 };
-                send.send_data(coalesce(data, next_small)).await.map_err(|_| ErrorCode::Cancelled)?;
-                send.wait_for_network().await;
+                send.send_paced(coalesce(data, next_small)).await.map_err(|_| ErrorCode::Cancelled)?;
             }
             Err(frame) => return send.send_trailers(&trailers(frame)).await.map_err(|_| ErrorCode::Cancelled),
         }

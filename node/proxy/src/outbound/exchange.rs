@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use rand::Rng;
 use starling_balancing::recovery::OnLoss;
 use starling_balancing::{Outcome, Pick, RetryPolicy};
 use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
@@ -27,6 +28,7 @@ use crate::outbound::pending_pick::PendingPick;
 use crate::outbound::request::OutboundRequest;
 use crate::outbound::request_body::{OutgoingBody, SendBodyError, send_body};
 use crate::outbound::select;
+use crate::relay::BodyMoves;
 
 /// Time after which an error response may report a timeout, while the work goes on. Apache uses 502 for that, and Go 503.
 const MIN_PROGRAM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,6 +90,8 @@ struct Sent<'r> {
     primary: Option<Connection>,
     outstanding: OutstandingRequest,
     at: Instant,
+    /// The number by which the bodies can move to TCP; 0 if they cannot.
+    relay: u64,
     /// The part of the body that did not leave with the head.
     body_transfer: Option<BodyTransfer>,
     /// When `backendRequest` of the rule expires.
@@ -232,7 +236,10 @@ impl<'r> Exchange<'r> {
 
         select::record_load(request.context, request.head.source(), &self.pending.cluster, &pick, &head, now);
 
-        let Sent { recv, send, body_transfer: remaining_body, outstanding, at: sent_at, .. } = sent;
+        let Sent { mut recv, send, body_transfer: remaining_body, outstanding, at: sent_at, relay, .. } = sent;
+        if relay != 0 && (is_large || (!head.no_body && !head.has_content_length)) {
+            recv = request.context.state.body_moves.calling.adopt_receiver(relay, recv);
+        }
         Ok(Box::new(AttemptResponse {
             is_hedge,
             sent_at,
@@ -339,8 +346,12 @@ impl Sent<'_> {
     fn new(request: &OutboundRequest<'_>, link: Link, attempt: &Attempt, endpoint: &Endpoint, now: Instant) -> Self {
         let Link { mut send, recv, primary, caller_pod } = link;
         let outstanding = recv.connection().begin_call();
+        let is_upgrade = request.head.is_upgrade();
+        let is_movable = BodyMoves::applies_to(recv.connection()) && !is_upgrade;
+        let relay = if is_movable { request.context.rng().next_u64() } else { 0 };
         let mut sent = Self {
             recv,
+            relay,
             send: None,
             primary,
             outstanding,
@@ -350,7 +361,6 @@ impl Sent<'_> {
             lost: None,
         };
 
-        let is_upgrade = request.head.is_upgrade();
         let mut body = request.body.clone().map(OutgoingBody::new);
         let (remaining, time_runs) = request.remaining_time(now);
         let (data, is_all) = match &mut body {
@@ -367,7 +377,10 @@ impl Sent<'_> {
             time_runs,
             request.charges.on_sent(),
         );
-        let head = RequestHeaderFields { link_loss: attempt.link_loss(), ..head };
+        let head = RequestHeaderFields { link_loss: attempt.link_loss(), relay, ..head };
+        if relay != 0 && !is_all {
+            send = request.context.state.body_moves.calling.adopt_sender(relay, send, sent.recv.connection());
+        }
         let written = send.send_head_and(head, data, is_all).now_or_never();
         if is_all {
             request.on_sent();

@@ -652,7 +652,7 @@ pub(super) async fn send_body(mut body: OutgoingBody, mut send: SendHalf) -> Res
                 let len = data.len();
                 tokio::select! {
                     biased;
-                    sent = send.send_data(data) => sent?,
+                    sent = send.send_paced(data) => sent?,
                     // The client's connection has cancelled the body. Without this branch, the transfer would wait for an
                     // application that may never read, and keep that connection open.
                     () = &mut cancelled => {

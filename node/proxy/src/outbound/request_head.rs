@@ -193,6 +193,7 @@ impl<'r> RequestHeadBuilder<'r> {
             caller_address: self.caller.address,
             caller_pod,
             link_loss: LinkLoss::Leave,
+            relay: 0,
         }
     }
 

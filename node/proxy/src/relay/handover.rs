@@ -262,7 +262,7 @@ pub struct Handovers {
 }
 
 #[derive(Debug)]
-struct HandoverPermit<'h>(&'h AtomicUsize);
+pub(super) struct HandoverPermit<'h>(&'h AtomicUsize);
 
 impl Drop for HandoverPermit<'_> {
     fn drop(&mut self) {
@@ -272,7 +272,7 @@ impl Drop for HandoverPermit<'_> {
 
 impl Handovers {
     /// `None` if the maximum is reached.
-    fn acquire(&self) -> Option<HandoverPermit<'_>> {
+    pub(super) fn acquire(&self) -> Option<HandoverPermit<'_>> {
         let before = self.active.fetch_add(1, Ordering::Relaxed);
         let permit = HandoverPermit(&self.active);
 
@@ -281,7 +281,7 @@ impl Handovers {
     }
 
     /// Waits for the stream that continues this relay.
-    async fn wait_for_stream(&self, relay: (SpiffeId, u64)) -> Option<Halves> {
+    pub(super) async fn wait_for_stream(&self, relay: (SpiffeId, u64)) -> Option<Halves> {
         struct Entry<'h>(&'h Handovers, (SpiffeId, u64));
         impl Drop for Entry<'_> {
             fn drop(&mut self) {

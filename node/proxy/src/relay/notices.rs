@@ -1,4 +1,4 @@
-//! Carries notices between the two ends of a tunnel, and the notice that a process is retired.
+//! Carries notices between the two ends of a tunnel, and those about a whole connection or a response.
 //!
 //! Notices travel on streams of their own, because the tunnel's stream is blocked if its program does not read.
 
@@ -17,11 +17,23 @@ use crate::parking::Ticket;
 
 /// Maximum number of notices in one message.
 const MAX_BATCH: usize = 1_024;
+/// Maximum number of waiting notices of responses. A response whose notice is dropped asks again later.
+const MAX_MOVING: usize = 64;
 
 /// The tunnels of this node that can pause, by the ID of their connection. So a peer can send notices only about its own
 /// tunnels.
-#[derive(Debug, Default)]
-pub(crate) struct Pauses(Mutex<HashMap<usize, Tunnels>>);
+#[derive(Debug)]
+pub(crate) struct Pauses {
+    tunnels: Mutex<HashMap<usize, Tunnels>>,
+    moving: mpsc::Sender<MovingResponse>,
+}
+
+/// A response that its serving node wants to continue over TCP.
+#[derive(Debug)]
+pub(crate) struct MovingResponse {
+    pub(super) connection: Connection,
+    pub(super) relay: u64,
+}
 
 #[derive(Debug)]
 struct Tunnels {
@@ -46,6 +58,12 @@ pub(super) struct Inbox {
 }
 
 impl Pauses {
+    /// Also returns the notices of responses.
+    pub(crate) fn new() -> (Self, mpsc::Receiver<MovingResponse>) {
+        let (moving, notices) = mpsc::channel(MAX_MOVING);
+        (Self { tunnels: Mutex::default(), moving }, notices)
+    }
+
     /// Registers a tunnel for notices. Returns `None` for the number 0, which means that one of the nodes cannot pause this
     /// tunnel.
     pub(crate) fn add(self: &Arc<Self>, tunnel: u64, connection: &Connection, ticket: Ticket) -> Option<Pausable> {
@@ -61,7 +79,7 @@ impl Pauses {
 
     /// Whether a tunnel runs, or has not finished pausing.
     pub(crate) fn contains(&self, tunnel: u64) -> bool {
-        self.0.lock().values().any(|tunnels| tunnels.inboxes.contains_key(&tunnel))
+        self.tunnels.lock().values().any(|tunnels| tunnels.inboxes.contains_key(&tunnel))
     }
 
     /// Sends and receives the notices of one connection, for as long as it has tunnels.
@@ -86,12 +104,19 @@ impl Pauses {
         }
     }
 
-    fn deliver(&self, connection: &Connection, PauseNotices { notices, slowed, retired }: PauseNotices) {
+    fn deliver(&self, connection: &Connection, message: PauseNotices) {
+        let PauseNotices { notices, slowed, retired, moving, moves_bodies } = message;
         if retired {
             connection.on_retired();
         }
+        if moves_bodies {
+            connection.on_moves_announced();
+        }
+        for relay in moving {
+            let _ = self.moving.try_send(MovingResponse { connection: connection.clone(), relay });
+        }
 
-        let by_connection = self.0.lock();
+        let by_connection = self.tunnels.lock();
         let Some(Tunnels { inboxes, .. }) = by_connection.get(&connection.id()) else { return };
         for notice in notices {
             // Each end sends two notices, the second with `drained`. The second may overtake the first, which must not
@@ -110,8 +135,12 @@ impl Pauses {
 
 /// Tells a caller that this process is retired. Versions up to 0.4.0 ignore that.
 pub(crate) async fn announce_retirement(connection: &Connection) -> Result<(), StreamError> {
+    announce(connection, &PauseNotices { retired: true, ..PauseNotices::default() }).await
+}
+
+pub(super) async fn announce(connection: &Connection, message: &PauseNotices) -> Result<(), StreamError> {
     let mut send = connection.open_uni().await?;
-    send.send_head(&PauseNotices { retired: true, ..PauseNotices::default() }).await?;
+    send.send_head(message).await?;
     send.finish()
 }
 
@@ -156,7 +185,7 @@ impl Pausable {
     pub(super) fn listen_on(&self, connection: &Connection) {
         self.connections.lock().push(connection.clone());
 
-        let mut by_connection = self.pauses.0.lock();
+        let mut by_connection = self.pauses.tunnels.lock();
         let tunnels = by_connection.entry(connection.id()).or_insert_with(|| {
             let (outbox, queued) = mpsc::unbounded_channel();
             tokio::spawn(Arc::clone(&self.pauses).exchange(connection.clone(), queued));
@@ -189,7 +218,7 @@ impl Pausable {
     }
 
     fn queue(&self, notice: Notice) {
-        let by_connection = self.pauses.0.lock();
+        let by_connection = self.pauses.tunnels.lock();
         for tunnels in self.connections.lock().iter().filter_map(|connection| by_connection.get(&connection.id())) {
             // Fails on a closed connection.
             let _ = tunnels.outbox.send(notice);
@@ -199,7 +228,7 @@ impl Pausable {
 
 impl Drop for Pausable {
     fn drop(&mut self) {
-        let mut by_connection = self.pauses.0.lock();
+        let mut by_connection = self.pauses.tunnels.lock();
         for connection in self.connections.get_mut() {
             if let Entry::Occupied(mut tunnels) = by_connection.entry(connection.id()) {
                 tunnels.get_mut().inboxes.remove(&self.tunnel);

@@ -26,7 +26,8 @@ async fn sites(orders: SocketAddr, protocol: &str, west_dials: bool) -> (Site, S
         return linked(1, orders, protocol).await;
     }
 
-    let west = Site::new(1, |host| host.offers_protocol("orders", orders, protocol)).await;
+    // Without TCP, no body moves between this host and its gateway.
+    let west = Site::new(1, |host| host.offers_protocol("orders", orders, protocol).carrier("quic")).await;
     let east = Site::calling(1).await;
     east.link("west", &west, IMPORTS).await;
     west.link("east", &east, &format!("{EXPORTS}, {}", east.dial())).await;
@@ -107,7 +108,7 @@ async fn first_response_moves_while_it_runs() {
         send_pattern(stream, 40 * MIB).await;
     })
     .await;
-    let (west, east) = linked(1, backend.address, "http").await;
+    let (west, east) = sites(backend.address, "http", true).await;
 
     let mut stream =
         send_bytes(east.host.listener(IMPORT), "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
