@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, Response};
@@ -34,10 +35,12 @@ async fn distant_pair(orders: SocketAddr, protocol: &str, delay: &str) -> (TestM
     eventually("the link is slow", || is_delayed(&server) && is_delayed(&web)).await;
 
     // A path that was short counts as long only after a second of slow round trips.
-    let started = std::time::Instant::now();
-    while started.elapsed().as_secs() < 2 {
+    web.call(get("/ping")).await;
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_millis(1_500) {
         web.call(get("/ping")).await;
     }
+    web.call(get("/ping")).await;
     (mesh, server, web)
 }
 

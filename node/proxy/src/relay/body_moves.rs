@@ -103,7 +103,8 @@ impl BodyMoves {
         let successor = self.handovers.wait_for_stream((response.connection.peer().spiffe.clone(), response.stream));
         let agreement = async { tokio::join!(successor, announce(&response.connection, &notice)).0 };
 
-        let (send, recv) = timeout(MOVE_TIMEOUT, agreement).await.ok()??;
+        // Longer than the caller's dial, because the caller offers only one successor.
+        let (send, recv) = timeout(2 * MOVE_TIMEOUT, agreement).await.ok()??;
         response.continue_on(send, recv).then_some(())
     }
 

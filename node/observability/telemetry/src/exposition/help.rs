@@ -119,7 +119,7 @@ pub(super) const HELP: &[(&str, &str)] = &[
     ("starling_tcp_connections_total", "TCP connections that were opened."),
     (
         "starling_tcp_handovers_total",
-        "Large or slowed TCP connections that got a dedicated connection between the nodes.",
+        "Large or slowed TCP connections and bodies that got a dedicated connection between the nodes.",
     ),
     ("starling_tcp_open_connections", "TCP connections open now."),
     ("starling_tcp_read_bytes_total", "Bytes read from applications over TCP."),
