@@ -1,6 +1,7 @@
 """Measures large transfers at 100 Mbit/s and 200 ms, within a mesh and across a link. Each runs directly too, over the same line."""
 
 import json
+import math
 import statistics
 import sys
 
@@ -19,6 +20,18 @@ SERVICES = [f"{protocol}-files" for protocol in bulk_programs.PORTS]
 # The protocol, the size, and the number of transfers. The later half of them counts as repeated.
 WORKLOADS = [("tcp", 256 * MIB, 1), ("http", 4 * MIB, 12), ("http", 32 * MIB, 4), ("grpc", 4 * MIB, 12), ("grpc", 32 * MIB, 4)]
 MIN_SHARE = 0.8
+
+
+class OneLine(Internet):
+    """The first site has the whole line, as within a mesh. Two halves would each queue only half a round trip."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.line = (ROUND_TRIP, BITS_PER_SECOND)
+
+    def connect_router(self, router, address):
+        super().connect_router(router, address)
+        self.line = (0, math.inf)
 
 
 def start_server(host):
@@ -75,7 +88,7 @@ def test_within_a_mesh(tmp_path):
 @pytest.mark.parametrize("dialer", ["caller", "server"])
 def test_across_a_link(tmp_path, dialer):
     install_packages("dnsmasq-base")
-    with Internet(tmp_path, ROUND_TRIP, BITS_PER_SECOND) as internet, Site("caller", internet, 10) as near, Site("server", internet, 20) as far:
+    with OneLine(tmp_path) as internet, Site("caller", internet, 10) as near, Site("server", internet, 20) as far:
         for site in near, far:
             site.start(listens=site.name != dialer)
         (far if dialer == "caller" else near).expose_gateways(11, 12)

@@ -30,9 +30,9 @@ def start_line(host, round_trip, bits_per_second):
 class Internet(Network):
     """Its switch runs the DNS server, and delays the packets of each site."""
 
-    def __init__(self, directory, round_trip=ROUND_TRIP, bits_per_second=math.inf):
+    def __init__(self, directory):
         super().__init__(directory, "198.51.100")
-        self.line = (round_trip / 2, bits_per_second)
+        self.line = (ROUND_TRIP / 2, math.inf)
 
     def connect_router(self, router, address):
         near, far = DEVICES
