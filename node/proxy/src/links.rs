@@ -11,7 +11,6 @@ pub(crate) mod errors;
 mod partitions;
 mod session;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
@@ -233,8 +232,7 @@ impl Link {
             usable.sort_by_cached_key(|session| {
                 let is_drained = session.status.lock().drained;
                 let is_unhealthy = peer.is_none() && !session.has_healthy(service, port);
-                let recent_bulk = Reverse(session.last_bulk_use(size));
-                (is_unhealthy, is_drained, session.phase(), !session.is_on_this_thread(), recent_bulk, session.calls())
+                (is_unhealthy, is_drained, session.phase(), !session.is_on_this_thread(), session.calls())
             });
 
             for session in &usable {

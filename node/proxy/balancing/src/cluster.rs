@@ -93,7 +93,7 @@ pub struct Cluster {
     /// Zone of this node; empty if unknown.
     pub(crate) zone: Arc<str>,
     /// Hash of this node's name. It selects the subset of a large service that this node calls.
-    pub(crate) caller: KeyHash,
+    caller: KeyHash,
     /// Route settings of this node's configuration.
     local_route: RouteSettings,
     /// Route settings that the service's owners publish.

@@ -10,14 +10,13 @@ mod explanation;
 use std::time::Instant;
 
 use rand::Rng;
-use starling_proto::{Balance, Endpoint, EndpointKey, LINK_LABEL};
+use starling_proto::{Balance, Endpoint, EndpointKey};
 
 use self::cost::{EndpointLoad, TypicalLoad};
 pub use self::explanation::{Explanation, LastLoadReport};
 use crate::circuit_breaker::Probe;
 use crate::cluster::reported_latency;
 use crate::locality::PriorityLevel;
-use crate::session_affinity::rank;
 use crate::{Cluster, Entry, Pick, PickError};
 
 /// Endpoints compared for each request. More find the best one sooner, but make callers with the same reports choose
@@ -45,8 +44,6 @@ pub struct PickOptions<'a> {
     pub exclude: &'a [EndpointKey],
     /// The request can be retried, so it may probe a half-open circuit breaker at once.
     pub may_probe: bool,
-    /// The request or its response is expected to be large.
-    pub is_large: bool,
 }
 
 impl PickOptions<'_> {
@@ -60,7 +57,7 @@ impl PickOptions<'_> {
 impl<'a, Keys: AsRef<[EndpointKey]> + ?Sized> From<&'a Keys> for PickOptions<'a> {
     /// A request that can be retried.
     fn from(exclude: &'a Keys) -> Self {
-        Self { exclude: exclude.as_ref(), may_probe: true, is_large: false }
+        Self { exclude: exclude.as_ref(), may_probe: true }
     }
 }
 
@@ -196,7 +193,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
                 Admission::Allowed => {}
             }
 
-            let order = (self.cost(entry, self.skip_for_slow_start(entry, rng)), self.tie_breaker(entry));
+            let order = (self.cost(entry, self.skip_for_slow_start(entry, rng)), self.next_turn(entry));
             if best.is_none_or(|(best, _)| order < best) {
                 best = Some((order, entry));
             }
@@ -205,18 +202,9 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
 
         // The chosen endpoint moves behind all compared ones, so an endpoint that has missed turns gets no burst to catch
         // up.
-        let (_, entry) = best?;
-        entry.stats().set_turn(self.next_turn(entry).max(last_turn + 1));
+        let ((_, turn), entry) = best?;
+        entry.stats().set_turn(turn.max(last_turn + 1));
         Some((entry, None))
-    }
-
-    /// Orders equally cheap endpoints. Large requests keep to one gateway of a link instead of taking turns, because its
-    /// connection to the other site would begin slowly after each pause (decision 19).
-    fn tie_breaker(&self, entry: &Entry) -> u64 {
-        let keeps_gateway = self.options.is_large
-            && self.cluster.policy().balance == Balance::Load
-            && entry.endpoint().labels.contains_key(LINK_LABEL);
-        if keeps_gateway { rank(self.cluster.caller, entry.endpoint()) } else { self.next_turn(entry) }
     }
 
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "positive, and below 2^27")]

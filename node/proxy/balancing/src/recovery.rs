@@ -128,8 +128,6 @@ pub struct CallProfile {
     pub session: Option<Session>,
     /// The call names one instance.
     pub is_pinned: bool,
-    /// The request or its response is expected to be large.
-    pub is_large: bool,
     /// Priority under overload.
     pub priority: Priority,
     /// `None`: no other backend could take the call when this backend was chosen.
@@ -319,7 +317,7 @@ impl Recovery {
     ) -> Result<Pick, PickError> {
         // A call that can be retried is preferred to test an endpoint that has failed before.
         let may_probe = self.call.kind != CallKind::NonIdempotent && self.allows_retries();
-        let options = PickOptions { exclude: self.retries.excluded(), may_probe, is_large: self.call.is_large };
+        let options = PickOptions { exclude: self.retries.excluded(), may_probe };
 
         let own = self.call.session.as_ref().and_then(|session| {
             let is_unreachable = |endpoint: &Endpoint| mesh.peer(endpoint, now).is_unreachable();

@@ -50,11 +50,6 @@ pub fn endpoint_tag(endpoint: &Endpoint) -> u64 {
     KeyHash::of(&[]).with(name(endpoint))
 }
 
-/// The place of an endpoint in an order that depends only on `key`.
-pub(crate) fn rank(key: KeyHash, endpoint: &Endpoint) -> u64 {
-    key.with(name(endpoint))
-}
-
 fn name(endpoint: &Endpoint) -> impl Iterator<Item = u8> {
     endpoint.spiffe.node().bytes().chain(endpoint.key.instance.to_le_bytes())
 }

@@ -2,8 +2,6 @@
 //!
 //! Only one gateway, the *owner*, opens streams on such a connection. It can therefore close an unused one without losing a call.
 
-use std::time::Instant;
-
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use starling_connection::{Connection, RecvHalf, SendHalf};
@@ -25,8 +23,6 @@ struct Entry {
     is_own: bool,
     /// Used since the last call of [`BulkConnections::remove_if_unused`].
     was_used: bool,
-    /// When this gateway last opened a stream on it.
-    last_opened: Option<Instant>,
 }
 
 impl Entry {
@@ -42,7 +38,7 @@ impl Entry {
 impl BulkConnections {
     /// Adds a connection that both gateways have admitted.
     pub fn add(&self, connection: Connection, is_own: bool) {
-        self.entries.lock().push(Entry { connection, is_own, was_used: true, last_opened: None });
+        self.entries.lock().push(Entry { connection, is_own, was_used: true });
         self.added.notify_waiters();
     }
 
@@ -77,11 +73,6 @@ impl BulkConnections {
         }
     }
 
-    /// When the connection that the next stream would have to itself was last used; `None` if there is none, or it is new.
-    pub(crate) fn last_use(&self) -> Option<Instant> {
-        self.entries.lock().iter().find(|entry| entry.is_usable() && !entry.is_busy())?.last_opened
-    }
-
     /// Opens a stream on a connection, which must be idle unless the stream `may_share` it. If there is none, asks for one.
     pub(crate) fn try_open(&self, may_share: bool) -> Option<(SendHalf, RecvHalf)> {
         let mut entries = self.entries.lock();
@@ -91,7 +82,6 @@ impl BulkConnections {
         };
 
         entry.was_used = true;
-        entry.last_opened = Some(Instant::now());
         entry.connection.open().now_or_never()?.ok()
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, ThreadId};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
@@ -116,17 +116,10 @@ impl Session {
 
     /// Opens a stream without waiting; on a bulk connection if `size` prefers that, and there is one.
     pub(super) fn try_open(&self, size: Option<BulkPrediction>) -> Option<(SendHalf, RecvHalf)> {
-        let bulk = if self.is_bulk(size) { self.bulk.try_open(!self.connection.is_long_path()) } else { None };
+        let is_long_path = || self.connection.is_long_path();
+        let is_bulk = size.is_some_and(|size| size.prefers_tcp(is_long_path)) && self.takes_bulk();
+        let bulk = if is_bulk { self.bulk.try_open(!is_long_path()) } else { None };
         bulk.or_else(|| Some(self.moves.adopt(self.connection.open().now_or_never()?.ok()?)))
-    }
-
-    /// When the bulk connection that a call of this `size` would get was last used. TCP begins slowly after a pause.
-    pub(super) fn last_bulk_use(&self, size: Option<BulkPrediction>) -> Option<Instant> {
-        if self.is_bulk(size) { self.bulk.last_use() } else { None }
-    }
-
-    fn is_bulk(&self, size: Option<BulkPrediction>) -> bool {
-        size.is_some_and(|size| size.prefers_tcp(|| self.connection.is_long_path())) && self.takes_bulk()
     }
 
     /// Counts a call of either mesh until the result is dropped.

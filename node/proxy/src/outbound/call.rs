@@ -295,8 +295,7 @@ impl<'c> Call<'c> {
         let kind = if caller.foreign.is_some() { kind.for_foreign_caller() } else { kind };
         let awaits_program = !is_mirrored && self.may_await_program();
         let is_pinned = to.pin.is_some();
-        let is_large = size.prefers_tcp(|| true);
-        let profile = CallProfile { kind, started, session, is_pinned, is_large, priority, failover, awaits_program };
+        let profile = CallProfile { kind, started, session, is_pinned, priority, failover, awaits_program };
         let mut recovery = Recovery::new(profile, retry, started);
         if self.has_awaited_node.load(Relaxed) {
             recovery.on_node_awaited();

@@ -146,7 +146,6 @@ impl Opener {
 
         let timeout = cluster.policy().timeout.unwrap_or(context.state.settings.load().defaults.timeout);
         let call = CallProfile {
-            is_large: false,
             kind: if protocol == Protocol::Udp { CallKind::Flow } else { CallKind::Connection },
             started,
             session: session::of_request(context, caller, cluster.split_by(), HeaderList::EMPTY),

@@ -73,13 +73,11 @@ fn request_that_cannot_be_retried_is_no_early_probe() {
     let mut rng = rng(5);
     let now = start + 1_300 * MS;
     for _ in 0..50 {
-        let pick = cluster
-            .pick(PickOptions { exclude: &[], may_probe: false, is_large: false }, |_| false, &mut rng, now)
-            .unwrap();
+        let pick = cluster.pick(PickOptions { exclude: &[], may_probe: false }, |_| false, &mut rng, now).unwrap();
         assert_eq!(node(pick.endpoint()), 2);
     }
     let other = cluster.entries().iter().find(|entry| node(entry.endpoint()) == 2).unwrap().endpoint().key.clone();
-    let last = PickOptions { exclude: &[other], may_probe: false, is_large: false };
+    let last = PickOptions { exclude: &[other], may_probe: false };
     let pick = cluster.pick(last, |_| false, &mut rng, now).unwrap();
     assert_eq!((node(pick.endpoint()), pick.is_probe()), (1, true), "nothing else is left");
 }
@@ -91,9 +89,7 @@ fn any_request_is_a_probe_after_another_open_period() {
     open(&cluster, 1, start);
 
     let now = start + 2_100 * MS;
-    let pick = cluster
-        .pick(PickOptions { exclude: &[], may_probe: false, is_large: false }, |_| false, &mut rng(5), now)
-        .unwrap();
+    let pick = cluster.pick(PickOptions { exclude: &[], may_probe: false }, |_| false, &mut rng(5), now).unwrap();
     pick.finish(Outcome::Success, now);
     assert_eq!(state(&cluster, 1, now), CircuitBreakerState::Closed);
 }

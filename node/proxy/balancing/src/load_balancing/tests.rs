@@ -56,33 +56,6 @@ fn idle_endpoints_take_turns_by_weight() {
 }
 
 #[test]
-fn large_requests_keep_to_one_idle_gateway_of_a_link() {
-    let now = epoch();
-    let gateways = |caller: &str| {
-        let labels = || [(LINK_LABEL, "west")].into_iter().collect();
-        let endpoints = [1, 2].map(|n| Endpoint { labels: labels(), ..endpoint("orders", n) });
-        cluster_in(&Clusters::new(now).on_node(caller), endpoints.into(), now)
-    };
-    let large = PickOptions { exclude: &[], may_probe: true, is_large: true };
-    let pick_large = |cluster: &Cluster| cluster.pick(large, |_| false, &mut rng(1), now).unwrap();
-    let large_at = |cluster: &Cluster| node(pick_large(cluster).endpoint());
-
-    let import = gateways("web");
-    let own = large_at(&import);
-    for _ in 0..5 {
-        assert_eq!(chosen(&import, 2, now), [1, 1], "small requests take turns");
-        assert_eq!(large_at(&import), own);
-    }
-
-    let _running = pick_large(&import);
-    assert_ne!(large_at(&import), own, "load comes first");
-    assert!((0..20).any(|n| large_at(&gateways(&format!("web-{n}"))) != own), "callers differ");
-
-    let instances = cluster(2, now);
-    assert_ne!(large_at(&instances), large_at(&instances), "instances take turns");
-}
-
-#[test]
 fn round_robin_ignores_load_but_not_circuit_breakers() {
     let now = epoch();
     let cluster = balanced_by(Balance::RoundRobin, &[100; 30], now);

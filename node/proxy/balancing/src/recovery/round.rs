@@ -306,7 +306,7 @@ impl Round {
             return None;
         }
 
-        let options = PickOptions { exclude: &excluded, may_probe: false, is_large: false };
+        let options = PickOptions { exclude: &excluded, may_probe: false };
         let mut pick = || cluster.pick(options, |endpoint: &Endpoint| mesh.reachability(endpoint, now), rng, now).ok();
         let policy = recovery.retries.policy();
         match reason {

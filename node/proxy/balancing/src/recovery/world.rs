@@ -181,7 +181,6 @@ impl World<'_> {
         let deadline = Deadline::undeclared(timeout, self.began);
         let session = Session::Endpoint { tag: endpoint_tag(&self.endpoint(1)), key: Some(b"user".to_vec()) };
         let call = CallProfile {
-            is_large: false,
             kind,
             started: self.began,
             session: scenario.has_session.then_some(session),
