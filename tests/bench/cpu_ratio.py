@@ -9,25 +9,14 @@ import argparse
 import contextlib
 import random
 import statistics
-import time
 from pathlib import Path
 
-from agents import Agents, free_port, give_up, listener, offer
-from instructions_under_load import START_TIMEOUT_SECS, WORKLOADS, Pair, backend, send
+from agents import Agents, give_up
+from instructions_under_load import WORKLOADS, Pair, backend, send, start_nodes, warm_up
 
 BURST_REQUESTS = 2_000
 # A process keeps its memory layout, which changes its speed. So each build runs in several pairs.
 PAIRS_PER_BUILD = 3
-
-
-def start(agents: Agents, backend_ports: tuple[int, int]) -> Pair:
-    pair = Pair({}, free_port(), free_port(), has_main_thread=True)
-    listeners = listener(pair.http_port, "orders") + listener(pair.grpc_port, "stock")
-    offers = offer("orders", backend_ports[0]) + offer("stock", backend_ports[1], "grpc")
-
-    for name, services, tables in ("caller", ["web"], listeners), ("server", ["orders", "stock"], offers):
-        pair.processes[Path(name)] = agents.start(name, services, tables, within=["env", "STARLING_LOG_ACCESS=off"]).pid
-    return pair
 
 
 def cpu_nanos(pair: Pair) -> int:
@@ -41,14 +30,6 @@ def burst(pair: Pair, workload: str, work: Path) -> float:
     if not send(pair, workload, BURST_REQUESTS, work):
         give_up("a request failed")
     return (cpu_nanos(pair) - before) / BURST_REQUESTS / 1_000
-
-
-def warm_up(pair: Pair, workload: str, work: Path) -> None:
-    deadline = time.monotonic() + START_TIMEOUT_SECS
-    while not send(pair, workload, BURST_REQUESTS, work):
-        if time.monotonic() > deadline:
-            give_up("the requests keep failing")
-        time.sleep(0.2)
 
 
 def report(builds: list[str], rounds: list[list[float]]) -> None:
@@ -71,7 +52,7 @@ def main() -> None:
         meshes = [[stack.enter_context(Agents(build)) for _ in range(PAIRS_PER_BUILD)] for build in options.builds]
         work = meshes[0][0].work
         ports = stack.enter_context(backend(work, options.grpc.resolve()))
-        pairs = [[start(agents, ports) for agents in of_build] for of_build in meshes]
+        pairs = [[start_nodes(agents, ports) for agents in of_build] for of_build in meshes]
         for of_build in pairs:
             for pair in of_build:
                 warm_up(pair, options.workload, work)

@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -91,19 +91,23 @@ def backend(work: Path, grpc_program: Path) -> Iterator[tuple[int, int]]:
         yield http_port, grpc_port
 
 
-@contextlib.contextmanager
-def starling(agents: Agents, backend_ports: tuple[int, int]) -> Iterator[Pair]:
+def start_nodes(agents: Agents, backend_ports: tuple[int, int], wrapper: Callable[[Path], list[str]] = lambda _: []) -> Pair:
+    """`wrapper` gives the variables and the program that precede a node's command, from the path of its profile."""
     pair = Pair({}, free_port(), free_port(), has_main_thread=True)
     listeners = listener(pair.http_port, "orders") + listener(pair.grpc_port, "stock")
     offers = offer("orders", backend_ports[0]) + offer("stock", backend_ports[1], "grpc")
 
     for name, services, tables in ("caller", ["web"], listeners), ("server", ["orders", "stock"], offers):
         profile = agents.work / f"starling-{name}"
-        # A handshake under Callgrind may be slow enough for the fallback to TCP.
-        within = ["env", "STARLING_MESH_CARRIER=quic", "STARLING_LOG_ACCESS=off", *callgrind(profile)]
+        within = ["env", "STARLING_LOG_ACCESS=off", *wrapper(profile)]
         pair.processes[profile] = agents.start(name, services, tables, within=within).pid
+    return pair
 
-    yield pair
+
+@contextlib.contextmanager
+def starling(agents: Agents, backend_ports: tuple[int, int]) -> Iterator[Pair]:
+    # A handshake under Callgrind may be slow enough for the fallback to TCP.
+    yield start_nodes(agents, backend_ports, lambda profile: ["STARLING_MESH_CARRIER=quic", *callgrind(profile)])
     agents.end()
 
 
@@ -144,6 +148,14 @@ def send(pair: Pair, workload: str, requests: int, work: Path) -> bool:
     return f"({requests * len(GRPC_MESSAGE if workload == 'grpc' else BODY)}) data" in report
 
 
+def warm_up(pair: Pair, workload: str, work: Path) -> None:
+    deadline = time.monotonic() + START_TIMEOUT_SECS
+    while not send(pair, workload, WARM_UP_REQUESTS, work):
+        if time.monotonic() > deadline:
+            give_up(f"{workload}: the requests keep failing")
+        time.sleep(0.2)
+
+
 def control(pair: Pair, *options: str) -> None:
     for pid in pair.processes.values():
         subprocess.run(["callgrind_control", *options, str(pid)], check=True, capture_output=True)
@@ -151,11 +163,7 @@ def control(pair: Pair, *options: str) -> None:
 
 def measure(pair: Pair, workloads: Sequence[str], work: Path, kept: Path | None) -> None:
     for workload in workloads:
-        deadline = time.monotonic() + START_TIMEOUT_SECS
-        while not send(pair, workload, WARM_UP_REQUESTS, work):
-            if time.monotonic() > deadline:
-                give_up(f"{workload}: the requests keep failing")
-            time.sleep(1)
+        warm_up(pair, workload, work)
 
         # Valgrind first translates all code anew, which may delay a request beyond its deadline.
         control(pair, "--instr=on")

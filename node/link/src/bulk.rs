@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_connection::{Alpn, Connection, Move};
+use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, frame};
 use starling_proxy::links::{Phase, Session};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
@@ -49,15 +49,13 @@ impl Bulk {
         pending().await
     }
 
-    async fn move_stream(self, request: Move) -> Option<()> {
-        let (mut send, mut recv) = self.session.bulk.open_alone().await;
+    async fn move_stream(self, request: Move) {
+        let (send, recv) = self.session.bulk.open_alone().await;
         let _outstanding = recv.connection().begin_request();
-        send.send_head(&v1::StreamHeader { takes_over: true, relay: request.stream, ..Default::default() })
-            .await
-            .ok()?;
-        recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await.ok()?;
 
-        request.continue_on(send, recv).then(|| self.worker.shared.proxy.telemetry.on_handed_over())
+        if request.propose(v1::Protocol::default(), send, recv).await {
+            self.worker.shared.proxy.telemetry.on_handed_over();
+        }
     }
 
     /// Dials a connection whenever this gateway needs one, or the peer has `requested` one. Only for a dialed session.

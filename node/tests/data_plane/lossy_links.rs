@@ -26,6 +26,13 @@ async fn receive(mut stream: TcpStream, received: Arc<AtomicU64>) {
     }
 }
 
+/// Adds `delay` in each direction between a caller in zone `a` and a server in zone `b`.
+pub(super) async fn slow_down(mesh: &TestMesh, caller: &TestNode, server: &TestNode, delay: &str) {
+    mesh.signed(caller, &format!("chaos latency zone=a zone=b --by {delay} --for 5m --detach")).await.succeeds();
+    let is_delayed = |node: &TestNode| node.metric("starling_fault_hits_total", &["latency"]) > 0;
+    eventually("the link is slow", || is_delayed(server) && is_delayed(caller)).await;
+}
+
 /// A service and its caller, 200 ms apart. QUIC carries about 100 KB/s between them. The service counts its bytes in `uploaded`.
 async fn distant_pair(carrier: &'static str, uploaded: Arc<AtomicU64>) -> (TestMesh, TestNode, TestNode) {
     let backend = Backend::raw(move |mut stream| {
@@ -45,9 +52,7 @@ async fn distant_pair(carrier: &'static str, uploaded: Arc<AtomicU64>) -> (TestM
     web.wait_for_endpoints("db", 1).await;
 
     mesh.signed(&web, "chaos loss zone=a zone=b --percent 2 --for 5m --detach").await.succeeds();
-    mesh.signed(&web, "chaos latency zone=a zone=b --by 100ms --for 5m --detach").await.succeeds();
-    let is_delayed = |node: &TestNode| node.metric("starling_fault_hits_total", &["latency"]) > 0;
-    eventually("the link is slow", || is_delayed(&db) && is_delayed(&web)).await;
+    slow_down(&mesh, &web, &db, "100ms").await;
     (mesh, db, web)
 }
 

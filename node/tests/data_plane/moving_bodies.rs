@@ -16,6 +16,7 @@ use super::authorization::deny_all;
 use super::backend::{Backend, read_head};
 use super::client::{expect_head, get, send_bytes};
 use super::http2::{connect, h2_backend, request};
+use super::lossy_links::slow_down;
 use super::nodes::{LONG_TIMEOUTS, TestMesh, TestNode, eventually, wait_for};
 use super::tcp::{CHUNK, LONG_GRACE, handovers, pattern};
 
@@ -30,9 +31,7 @@ async fn distant_pair(orders: SocketAddr, protocol: &str, delay: &str) -> (TestM
     let web = mesh.node("web-1").in_zone("a").with_listener("orders").with(LONG_GRACE).with(LONG_TIMEOUTS).start();
     web.wait_for_endpoints("orders", 1).await;
 
-    mesh.signed(&web, &format!("chaos latency zone=a zone=b --by {delay} --for 5m --detach")).await.succeeds();
-    let is_delayed = |node: &TestNode| node.metric("starling_fault_hits_total", &["latency"]) > 0;
-    eventually("the link is slow", || is_delayed(&server) && is_delayed(&web)).await;
+    slow_down(&mesh, &web, &server, delay).await;
 
     // A path that was short counts as long only after a second of slow round trips.
     web.call(get("/ping")).await;

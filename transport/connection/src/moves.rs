@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! sender                                           receiver
-//! a `Move` is requested, a stream is opened -->    `Moves::offer`
+//! `Move::propose`                           -->    `Moves::answer`
 //! `Move::continue_on`                       <--    agrees
 //! `TakeOver`, then the remaining bytes      -->    reads the successor after that many bytes
 //! ```
@@ -42,6 +42,16 @@ pub struct Move {
 }
 
 impl Move {
+    /// Asks the peer to read a new stream as the successor, and continues on it if the peer agrees.
+    pub async fn propose(self, protocol: v1::Protocol, mut send: SendHalf, mut recv: RecvHalf) -> bool {
+        let head =
+            v1::StreamHeader { protocol: protocol.into(), takes_over: true, relay: self.stream, ..Default::default() };
+
+        send.send_head(&head).await.is_ok()
+            && recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await.is_ok()
+            && self.continue_on(send, recv)
+    }
+
     /// Moves the stream with its next write. The peer must have agreed to read this successor.
     pub fn continue_on(self, send: SendHalf, recv: RecvHalf) -> bool {
         self.successor.send((send, recv)).is_ok()
@@ -106,6 +116,11 @@ impl Moves {
     pub fn offer(&self, stream: u64, successor: RecvHalf) -> bool {
         let receiver = self.receivers.lock().remove(&key(stream, successor.connection()));
         receiver.is_some_and(|receiver| receiver.send(successor).is_ok())
+    }
+
+    /// Agrees to the peer's [proposal](Move::propose), if `stream` can take a successor.
+    pub async fn answer(&self, stream: u64, mut send: SendHalf, recv: RecvHalf) -> bool {
+        self.offer(stream, recv) && send.send_head_and(&v1::ResponseHead::default(), Bytes::new(), true).await.is_ok()
     }
 }
 

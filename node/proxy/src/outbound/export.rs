@@ -7,7 +7,6 @@ mod tunnel;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use starling_connection::{PoolTarget, RecvHalf, SendHalf};
 use starling_http::Failure;
 use starling_proto::hop_header::Head;
@@ -59,9 +58,7 @@ async fn serve(context: Arc<Context>, link: Arc<Link>, call: SessionCall, mut se
     }
     if head.takes_over {
         // The stream continues a call of this session, which was admitted before.
-        if call.moves.offer(head.relay, recv) {
-            let _ = send.send_head_and(&v1::ResponseHead::default(), Bytes::new(), true).await;
-        }
+        call.moves.answer(head.relay, send, recv).await;
         return;
     }
 

@@ -17,13 +17,12 @@ use bytes::Bytes;
 use starling_connection::{
     Alpn, Connection, ConnectionPool, Move, Moves, PoolTarget, RecvHalf, SendHalf, TransportProtocol,
 };
-use starling_proto::frame;
 use starling_proto::mesh::v1::{self, PauseNotices};
 use starling_telemetry::Telemetry;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{sleep, timeout};
 
-use super::handover::Handovers;
+use super::handover::{Handovers, open_dedicated};
 use super::notices::{MovingResponse, announce};
 
 /// Time for the dial and the peer's agreement. The body continues on QUIC meanwhile, and may ask again afterwards.
@@ -110,15 +109,14 @@ impl BodyMoves {
 
     /// Serves a stream that takes over from a request or response of the same peer, which was admitted before. Dropping the stream
     /// refuses it.
-    pub(crate) async fn take_over(&self, head: &v1::StreamHeader, mut send: SendHalf, recv: RecvHalf) {
+    pub(crate) async fn take_over(&self, head: &v1::StreamHeader, send: SendHalf, recv: RecvHalf) {
         let Some(_permit) = self.handovers.acquire() else { return };
         let connection = recv.connection().clone();
 
         let is_taken = if head.no_body {
             self.handovers.assign(&connection.peer().spiffe, head.relay, (send, recv)).is_none()
         } else {
-            self.serving.offer(head.relay, recv)
-                && send.send_head_and(&v1::ResponseHead::default(), Bytes::new(), true).await.is_ok()
+            self.serving.answer(head.relay, send, recv).await
         };
         if is_taken {
             connection.closed().await;
@@ -140,18 +138,12 @@ impl Caller {
         }
 
         let _permit = self.moves.handovers.acquire()?;
-        let agreement = async {
-            let (mut send, mut recv) = self.open(&request.connection).await?;
-            send.send_head(&successor_head(request.stream)).await.ok()?;
-            recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await.ok()?;
-            Some((send, recv))
+        let moving = async {
+            let (send, recv) = self.open(&request.connection).await?;
+            let connection = recv.connection().clone();
+            request.propose(v1::Protocol::Http, send, recv).await.then_some(connection)
         };
-        let (send, recv) = timeout(MOVE_TIMEOUT, agreement).await.ok()??;
-
-        let connection = recv.connection().clone();
-        if request.continue_on(send, recv) {
-            self.on_moved(connection).await;
-        }
+        self.on_moved(timeout(MOVE_TIMEOUT, moving).await.ok()??).await;
         Some(())
     }
 
@@ -166,7 +158,13 @@ impl Caller {
 
         let connection = recv.connection().clone();
         if self.moves.calling.offer(relay, recv) {
-            let head = v1::StreamHeader { no_body: true, ..successor_head(relay) };
+            let head = v1::StreamHeader {
+                protocol: v1::Protocol::Http.into(),
+                takes_over: true,
+                relay,
+                no_body: true,
+                ..Default::default()
+            };
             send.send_head_and(&head, Bytes::new(), true).await.ok()?;
             self.on_moved(connection).await;
         }
@@ -176,7 +174,7 @@ impl Caller {
     /// Opens a stream on a new TCP connection to the peer of `first`.
     async fn open(&self, first: &Connection) -> Option<(SendHalf, RecvHalf)> {
         let target = PoolTarget { spiffe: first.peer().spiffe.clone(), address: first.remote_address() };
-        self.pool.dial_dedicated_tcp(&target).await.ok()?.open().await.ok()
+        open_dedicated(&self.pool, &target).await
     }
 
     /// Counts the move, and waits until the body has ended.
@@ -186,8 +184,4 @@ impl Caller {
             sleep(CHECK_INTERVAL).await;
         }
     }
-}
-
-fn successor_head(relay: u64) -> v1::StreamHeader {
-    v1::StreamHeader { protocol: v1::Protocol::Http.into(), takes_over: true, relay, ..Default::default() }
 }

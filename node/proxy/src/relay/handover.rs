@@ -169,7 +169,8 @@ async fn run_client(
 
     // A relay that has moved must not keep its first connection open.
     drop(first);
-    let Some((_permit, (connection, send, mut recv))) = agreed else { return };
+    let Some((_permit, (send, mut recv))) = agreed else { return };
+    let connection = recv.connection().clone();
     recv.mark_as_tunnel();
     telemetry.on_handed_over();
     on_move(&connection);
@@ -184,16 +185,16 @@ async fn run_client(
 }
 
 /// Asks the server's node on a dedicated connection; `None` if the handover is not possible.
-async fn request_handover(
-    pool: &ConnectionPool,
-    target: &PoolTarget,
-    head: v1::StreamHeader,
-) -> Option<(Connection, SendHalf, RecvHalf)> {
-    let connection = pool.dial_dedicated_tcp(target).await.ok()?;
-    let (mut send, mut recv) = connection.open().await.ok()?;
+async fn request_handover(pool: &ConnectionPool, target: &PoolTarget, head: v1::StreamHeader) -> Option<Halves> {
+    let (mut send, mut recv) = open_dedicated(pool, target).await?;
     send.send_head(&v1::StreamHeader { takes_over: true, speculative: false, ..head }).await.ok()?;
     let response = recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await.ok()?;
-    response.error.is_empty().then_some((connection, send, recv))
+    response.error.is_empty().then_some((send, recv))
+}
+
+/// Opens a stream on a TCP connection of its own.
+pub(super) async fn open_dedicated(pool: &ConnectionPool, target: &PoolTarget) -> Option<Halves> {
+    pool.dial_dedicated_tcp(target).await.ok()?.open().await.ok()
 }
 
 async fn run_server(
