@@ -23,6 +23,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use starling_proto::NodeId;
+use zstd::zstd_safe::find_frame_compressed_size;
 
 use super::Record;
 use super::record::text::{self, TextError};
@@ -462,7 +463,8 @@ fn unpack(input: &mut Cursor<'_>) -> Result<Unpacked, WireError> {
             BLOCK_PLAIN => bytes.extend_from_slice(block),
             BLOCK_ZSTD => {
                 buffer.resize(MAX_BLOCK, 0);
-                if !block.starts_with(&ZSTD_MAGIC) {
+                // The library would decode further frames too, each in any format.
+                if !block.starts_with(&ZSTD_MAGIC) || find_frame_compressed_size(block) != Ok(block.len()) {
                     return Err(WireError::Decompress);
                 }
                 let len =

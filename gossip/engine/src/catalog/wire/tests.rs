@@ -172,6 +172,16 @@ fn decompression_bomb_is_refused() {
 }
 
 #[test]
+fn block_with_a_second_frame_is_refused() {
+    let frames = [node(id(1), 0, 0), value("one", "AA", 1, 0)].map(|part| zstd::bulk::compress(&part, 0).unwrap());
+    let block = frames.concat();
+    let length = u16::try_from(block.len()).unwrap().to_le_bytes();
+
+    let message = [&header(KIND_ACK)[..], &[BLOCK_ZSTD], &length, &block, &[BLOCK_END]].concat();
+    assert_eq!(decode(&message, CLUSTER), Err(WireError::Decompress));
+}
+
+#[test]
 fn long_delta_is_truncated_by_count_or_by_size() {
     for (text_len, expected) in [(4, MAX_VALUES), (4_000, 130)] {
         let values = (1..1_000).map(|version| value(&format!("k{version}"), &"A".repeat(text_len), version, 0));
