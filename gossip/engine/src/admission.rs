@@ -571,7 +571,7 @@ mod tests {
         let room = |admission: &Admission, n| admission.check_capacity(node(n), &name(n), 0);
         let full = Refusal::MemberLimit { limit: 500 };
         assert_eq!((admission.up(), room(&admission, 500)), (499, Err(full.clone())));
-        assert!(full.to_string().contains("500 members") && full.to_string().contains("gossip.member_limit"), "{full}");
+        assert!(full.to_string().contains("500 members") && full.to_string().contains("fixed member_limit"), "{full}");
         // Known members may join again, whatever their state.
         assert!((1..500).all(|n| room(&admission, n) == Ok(())));
         admission.set_state(node(1), State::Suspect, now);

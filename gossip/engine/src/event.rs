@@ -163,7 +163,8 @@ pub enum Refusal {
         owner: SpiffeId,
         address: SocketAddr,
     },
-    #[error("the mesh has {limit} members, which is its limit (gossip.member_limit)")]
+    /// Released versions of `check` search this text for `member_limit`.
+    #[error("the mesh has {limit} members, which is its fixed member_limit")]
     MemberLimit { limit: usize },
     /// The peer's `RefusalCode::of_text` recognizes this text and the next by the words `member_limit` and `upgrade`.
     #[error("the member_limit of older versions is 500; upgrade these members before adding nodes: {names}")]

@@ -7,7 +7,7 @@ pub enum RefusalCode {
     NameTaken,
     /// Another node has this node's gossip key.
     KeyTaken,
-    /// The mesh has as many members as `gossip.member_limit` allows.
+    /// The mesh has as many members as it can admit.
     MemberLimit,
     /// This node or some members run a version with a lower member limit.
     OlderVersion,
