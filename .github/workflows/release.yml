@@ -105,9 +105,16 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
+          # The push comes after the upload, because `publish` refuses to repeat a version that the site has.
+          if [ "$(gh release view "$GITHUB_REF_NAME" --json isDraft --jq .isDraft)" = true ]; then
+            gh release delete "$GITHUB_REF_NAME" --yes
+          fi
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." "site/${GITHUB_REF_NAME#v}"/*
+
           # A Pages site may have 1 GB, so only the release gets the images and archives.
           git -C site add --all -- . ':!*/starling-image-*' ':!*/starling-*.tar.gz'
           git -C site -c user.name=Starling -c user.email=maintainers@starling.example commit --message "Release $GITHUB_REF_NAME"
           git -C site push
+
           case $GITHUB_REF_NAME in *-*) set -- --prerelease --latest=false ;; esac
-          gh release create "$GITHUB_REF_NAME" "$@" --verify-tag --notes "See CHANGELOG.md." "site/${GITHUB_REF_NAME#v}"/*
+          gh release edit "$GITHUB_REF_NAME" "$@" --draft=false
