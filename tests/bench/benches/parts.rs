@@ -1,4 +1,4 @@
-//! Instructions of the parts of a request's way, under valgrind. `tests/bench/instructions` holds them against `tests/bench/instructions.tsv`.
+//! Instructions of the parts of a request's way, under valgrind. `tests/bench/instructions` compares them with earlier counts.
 #![allow(missing_docs, reason = "the harness makes public items")]
 
 use std::hint::black_box;
