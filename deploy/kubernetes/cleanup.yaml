@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: cleanup
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -17,7 +17,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: cleanup
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [list, watch] }
   - { apiGroups: [starling.mesh], resources: [authorizationpolicies, quotas, homes], verbs: [list] }
@@ -30,7 +30,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: cleanup
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-cleanup }
 subjects: [{ kind: ServiceAccount, name: starling-cleanup, namespace: starling }]
 ---
@@ -42,7 +42,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: cleanup
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: cleanup
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-cleanup }
 subjects: [{ kind: ServiceAccount, name: starling-cleanup, namespace: starling }]
 ---
@@ -67,7 +67,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: cleanup
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   activeDeadlineSeconds: 280
   backoffLimit: 2
@@ -86,7 +86,7 @@ spec:
         - { key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 0 }
       containers:
         - name: cleanup
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -119,7 +119,7 @@ spec:
                         "clean-node",
                         "--cni-conf-dir=/etc/cni/net.d"
                       ],
-                      "image": "localhost/starling:0.4.0",
+                      "image": "localhost/starling:0.5.0",
                       "name": "clean-node",
                       "securityContext": {
                         "appArmorProfile": {

@@ -121,7 +121,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   hard: { pods: 1M }
   scopeSelector:
@@ -135,7 +135,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -152,7 +152,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -169,7 +169,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -179,7 +179,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -189,7 +189,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -199,7 +199,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -209,7 +209,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: capture-addresses
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 data:
   purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -221,7 +221,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: network-policies
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 data:
   purpose: By default, node agents enforce NetworkPolicies if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -233,7 +233,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: safeguards
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 data:
   purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies, and version 0.4.0 keeps older databases pooled. Do not recreate it.
 ---
@@ -245,7 +245,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: mesh
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations:
     starling.mesh/mesh: "FINGERPRINT"
     starling.mesh/leave-mesh: ""
@@ -375,7 +375,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [namespaces], verbs: [get, list, watch] }
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
@@ -409,7 +409,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, create, patch, delete] }
@@ -422,7 +422,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
@@ -443,7 +443,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [services, pods, namespaces], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch] }
@@ -462,7 +462,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -473,7 +473,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-gateway }
 subjects: [{ kind: ServiceAccount, name: starling-gateway, namespace: starling }]
 ---
@@ -485,7 +485,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -497,7 +497,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: signing-keys
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "system:service-account-issuer-discovery" }
 subjects: [{ apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:unauthenticated" }]
 ---
@@ -508,7 +508,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -520,7 +520,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [secrets, configmaps], resourceNames: [starling-controller], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [create, patch] }
@@ -535,7 +535,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
@@ -549,7 +549,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-webhook], verbs: [get, create, patch] }
@@ -568,7 +568,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -580,7 +580,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -592,7 +592,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -605,7 +605,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   clusterIP: None
   selector:
@@ -620,7 +620,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   selector:
     app.kubernetes.io/name: starling
@@ -635,7 +635,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   selector:
@@ -666,7 +666,7 @@ spec:
       terminationGracePeriodSeconds: 3630
       containers:
         - name: agent
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           args:
             - k8s
             - node
@@ -726,7 +726,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   replicas: 1
@@ -758,7 +758,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -803,7 +803,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   replicas: 2
   selector:
@@ -834,7 +834,7 @@ spec:
       dnsConfig: { options: [{ name: ndots, value: "1" }] }
       containers:
         - name: gateway
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -857,7 +857,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   replicas: 2
@@ -887,7 +887,7 @@ spec:
               app.kubernetes.io/component: webhook
       containers:
         - name: webhook
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -900,7 +900,7 @@ spec:
           args:
             - webhook
             - --port=10250
-            - --image=localhost/starling:0.4.0
+            - --image=localhost/starling:0.5.0
             - --seed=SEEDS
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix=mesh
@@ -921,7 +921,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations:
     # Otherwise AKS rewrites the selectors, which then conflict with the next upgrade.
     admissions.enforcer/disabled: "true"

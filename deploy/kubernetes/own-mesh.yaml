@@ -121,7 +121,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   hard: { pods: 1M }
   scopeSelector:
@@ -135,7 +135,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -152,7 +152,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -169,7 +169,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -179,7 +179,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: bootstrap
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -189,7 +189,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -199,7 +199,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -209,7 +209,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -219,7 +219,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -229,7 +229,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: capture-addresses
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 data:
   purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -241,7 +241,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: network-policies
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 data:
   purpose: By default, node agents enforce NetworkPolicies if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -253,7 +253,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: safeguards
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 data:
   purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies, and version 0.4.0 keeps older databases pooled. Do not recreate it.
 ---
@@ -265,7 +265,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: mesh
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations:
     starling.mesh/mesh: "standalone"
     starling.mesh/leave-mesh: ""
@@ -395,7 +395,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [namespaces], verbs: [get, list, watch] }
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
@@ -429,7 +429,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, create, patch, delete] }
@@ -442,7 +442,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
@@ -463,7 +463,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [services, pods, namespaces], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch] }
@@ -482,7 +482,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -493,7 +493,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-gateway }
 subjects: [{ kind: ServiceAccount, name: starling-gateway, namespace: starling }]
 ---
@@ -505,7 +505,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -516,7 +516,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -528,7 +528,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [secrets, configmaps], resourceNames: [starling-controller], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [create, patch] }
@@ -543,7 +543,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: bootstrap
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-ca, starling-enrollers], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [pods], verbs: [list] }
@@ -556,7 +556,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-backup], verbs: [list, watch, create, patch] }
 ---
@@ -568,7 +568,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
@@ -582,7 +582,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-webhook], verbs: [get, create, patch] }
@@ -601,7 +601,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -613,7 +613,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: bootstrap
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-bootstrap }
 subjects: [{ kind: ServiceAccount, name: starling-bootstrap, namespace: starling }]
 ---
@@ -625,7 +625,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-enroller }
 subjects: [{ kind: ServiceAccount, name: starling-enroller, namespace: starling }]
 ---
@@ -637,7 +637,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -649,7 +649,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -661,7 +661,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -678,7 +678,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   clusterIP: None
   selector:
@@ -693,7 +693,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   selector:
     app.kubernetes.io/name: starling
@@ -708,7 +708,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   selector:
@@ -739,7 +739,7 @@ spec:
       terminationGracePeriodSeconds: 3630
       containers:
         - name: agent
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           args:
             - k8s
             - node
@@ -799,7 +799,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   replicas: 1
@@ -831,7 +831,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -876,7 +876,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   replicas: 2
   selector:
@@ -907,7 +907,7 @@ spec:
       dnsConfig: { options: [{ name: ndots, value: "1" }] }
       containers:
         - name: gateway
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -930,7 +930,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   replicas: 2
@@ -960,7 +960,7 @@ spec:
               app.kubernetes.io/component: webhook
       containers:
         - name: webhook
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -973,7 +973,7 @@ spec:
           args:
             - webhook
             - --port=10250
-            - --image=localhost/starling:0.4.0
+            - --image=localhost/starling:0.5.0
             - --seed=dns:starling-enroller-0.starling-enroller.starling.svc.cluster.local:7960,dns:starling-enroller-1.starling-enroller.starling.svc.cluster.local:7961
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix=mesh
@@ -994,7 +994,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   serviceName: starling-enroller
@@ -1027,7 +1027,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: enroller
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"10m","memory":"48Mi"}}
           securityContext:
             runAsNonRoot: true
@@ -1069,12 +1069,12 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: starling-bootstrap-dd1219f9
+  name: starling-bootstrap-4c9fa6b1
   namespace: starling
   labels:
     app.kubernetes.io/name: starling
-    app.kubernetes.io/component: bootstrap-dd1219f9
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/component: bootstrap-4c9fa6b1
+    app.kubernetes.io/version: "0.5.0"
   annotations: { starling.mesh/leave-mesh: "" }
 spec:
   template:
@@ -1085,7 +1085,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: bootstrap
-          image: "localhost/starling:0.4.0"
+          image: "localhost/starling:0.5.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -1108,7 +1108,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
   annotations:
     # Otherwise AKS rewrites the selectors, which then conflict with the next upgrade.
     admissions.enforcer/disabled: "true"
