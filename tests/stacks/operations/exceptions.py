@@ -1,4 +1,4 @@
-"""Violations that docs/limits.md lists as known problems. A fix removes its exception, so that the test guards it."""
+"""Violations that the manual lists as known problems, or as faults of released versions. A fix removes its exception, so that the test guards it."""
 
 from .agents import ChangeRelease, PowerCut, Reboot, Restart
 from .databases import Relocation, RestoreElsewhere, StartCopy
@@ -106,13 +106,17 @@ def host_starts_with_old_documents(violation):
 # By their headings in docs/limits.md.
 KNOWN_PROBLEMS = {
     "Starting with outdated documents": host_starts_with_old_documents,
-    "Restart of a released middle tier": released_middle_tier_restarts,
     "Long requests without a takeover": long_request_outlasts_drain,
     "A second database on the caller's host": sibling_calls_copy_outside_first_seen_home,
     "The moment before a container is captured": copy_is_not_captured_yet,
     "An old host that is cut off": old_host_is_cut_off,
-    "Reused host names with released nodes": release_meets_reused_name,
-    "Links with released nodes": link_has_released_node,
+}
+
+# By their rows in docs/guides/upgrade.md. Each needs a host that runs the latest release, or has run it.
+FAULTS_OF_RELEASES = {
+    "Restart of a service that calls another one": released_middle_tier_restarts,
+    "Reused host names": release_meets_reused_name,
+    "Outages and restarts across a link": link_has_released_node,
 }
 
 
@@ -120,4 +124,4 @@ def known_problem(violation):
     """The name of the exception that covers a violation, or None."""
     if violation.period is None:
         return None
-    return next((name for name, matches in KNOWN_PROBLEMS.items() if matches(violation)), None)
+    return next((name for name, matches in (KNOWN_PROBLEMS | FAULTS_OF_RELEASES).items() if matches(violation)), None)

@@ -10,7 +10,7 @@ from .administration import Apply
 from .agents import ChangeRelease, CutOff, Reboot, Restart
 from .containers import SlowStart
 from .databases import DeclareAnywhere, DeclareHome, DeleteHome, Move, Relocation, RemoveCopy, RestoreElsewhere, StartCopy
-from .exceptions import KNOWN_PROBLEMS, known_problem
+from .exceptions import FAULTS_OF_RELEASES, KNOWN_PROBLEMS, known_problem
 from .hosts import Revoke
 from .invariants import Declaration, Period, judge_call, merged_period, repeated_runs
 from .journal import Call, Journal, Run
@@ -235,6 +235,11 @@ def test_refused_declaration_changes_nothing():
 def test_every_exception_has_a_heading_in_the_limits():
     headings = re.findall(r"^#+ (.*)", (ROOT / "docs/limits.md").read_text(), re.MULTILINE)
     assert set(KNOWN_PROBLEMS) <= set(headings)
+
+
+def test_every_fault_of_a_release_has_a_row_in_the_upgrade_guide():
+    features = re.findall(r"^\| \[?([^]|]+?)(?:]| \|)", (ROOT / "docs/guides/upgrade.md").read_text(), re.MULTILINE)
+    assert set(FAULTS_OF_RELEASES) <= set(features)
 
 
 def test_second_run_of_a_post_is_a_violation():
