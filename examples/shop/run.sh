@@ -12,9 +12,10 @@ fail() { echo "shop: $*" >&2; exit 1; }
 
 # Debian keeps the server's programs out of the PATH.
 PATH=$PATH:$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
-for need in python3:python3-venv node:nodejs npm:npm redis-server:redis-server initdb:postgresql psql:postgresql-client; do
+for need in python3:python3-venv redis-server:redis-server initdb:postgresql psql:postgresql-client; do
   command -v "${need%%:*}" >/dev/null || fail "${need%%:*} is missing; Debian has it in ${need##*:}"
 done
+command -v npm >/dev/null || fail "npm is missing; install Node.js 26 or newer"
 packages=$(./install.sh)
 python=$packages/python/bin/python
 export NODE_PATH=$packages/node_modules PYTHONDONTWRITEBYTECODE=1

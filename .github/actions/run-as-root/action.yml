@@ -1,5 +1,5 @@
 name: Run as root
-description: Installs Rust and micromamba, and runs a script of the repository as root. Keeps its builds for the next run.
+description: Installs Rust, Node.js and micromamba, and runs a script of the repository as root. Keeps its builds for the next run.
 
 inputs:
   command:
@@ -17,6 +17,9 @@ runs:
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 26
     - name: Install Rust
       id: rust
       shell: bash
