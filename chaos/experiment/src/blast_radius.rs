@@ -55,7 +55,7 @@ impl BlastRadius {
         for member in members.iter().filter(|member| member.state != MemberState::Left) {
             radius.hosts.insert(member.name.clone(), member.zone.clone());
         }
-        radius.this = members.iter().find(|member| member.this).map(|member| member.name.clone()).unwrap_or_default();
+        radius.this = members.iter().find(|member| member.this).map_or_default(|member| member.name.clone());
         let down: Vec<_> = members.iter().filter(|member| member.state == MemberState::Down).collect();
 
         for service in client.services().await? {
@@ -132,7 +132,7 @@ impl BlastRadius {
             }
 
             let Loss { all, dead, apart, lossy, .. } = loss;
-            let port = port.map(|port| format!(":{}", port.number)).unwrap_or_default();
+            let port = port.map_or_default(|port| format!(":{}", port.number));
             let causes = [
                 (apart > 0).then(|| format!("{apart} of {all} endpoints cut off")),
                 (lossy > 0).then(|| format!("{lossy} of {all} endpoints losing packets")),
@@ -155,7 +155,7 @@ impl BlastRadius {
             counted += hosts;
             counted * 2 >= self.hosts.len()
         });
-        typical.map(|(loss, _)| loss).unwrap_or_default()
+        typical.map_or_default(|(loss, _)| loss)
     }
 
     /// The share of the recent calls to a service whose hosts would reach none of its endpoints, and these hosts.

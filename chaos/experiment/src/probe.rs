@@ -309,7 +309,7 @@ impl Shared {
         let status = head.status.as_u16();
         if !(probe.status.contains(&status) || (probe.status.is_empty() && head.status.is_success())) {
             let of_mesh = head.headers.get("starling-error").and_then(|code| code.to_str().ok());
-            return Err(format!("status {status}{}", of_mesh.map(|code| format!(" ({code:.40})")).unwrap_or_default()));
+            return Err(format!("status {status}{}", of_mesh.map_or_default(|code| format!(" ({code:.40})"))));
         }
 
         let text = String::from_utf8_lossy(&start);

@@ -123,7 +123,7 @@ impl RunRecorder {
                 let nodes: Vec<_> = behind.into_keys().collect();
                 self.missing.extend(nodes.iter().map(|node| (node.clone(), "it did not respond".to_owned())));
                 let report = client.mesh_timeline(gap.min(HOUR) + QUERY_SECONDS, &[], &nodes).await;
-                self.add_all(report.map(|report| report.nodes).unwrap_or_default());
+                self.add_all(report.map_or_default(|report| report.nodes));
             }
         }
     }

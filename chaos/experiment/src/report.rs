@@ -231,8 +231,8 @@ fn write_figures(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Resul
     for (subject, step, Figures { failed, retries, success, rate, p99, .. }) in outcome.table() {
         let is_first = previous.replace(subject) != Some(subject);
         let (class, subject) = if is_first { (" class=\"first\"", subject.to_string()) } else { ("", String::new()) };
-        let success = success.map(|success| format!("{:.2} %", success * 100.0)).unwrap_or_default();
-        let p99 = p99.map(latency).unwrap_or_default();
+        let success = success.map_or_default(|success| format!("{:.2} %", success * 100.0));
+        let p99 = p99.map_or_default(latency);
         let tone = if failed > 0 { " class=\"bad\"" } else { "" };
         let subject = Text(subject);
         let step = Text(&step.name);

@@ -1,6 +1,5 @@
 //! The HTTP server and its routes.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,10 +65,7 @@ impl Server {
     }
 }
 
-async fn respond(
-    proxies: Arc<Mutex<Proxies>>,
-    request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn respond(proxies: Arc<Mutex<Proxies>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, !> {
     let (status, body) = route(&proxies, request).await.unwrap_or_else(|error| {
         (error.status(), json!({ "error": error.to_string(), "status": error.status().as_u16() }))
     });

@@ -55,7 +55,7 @@ impl Catalog {
     pub(crate) fn restart(&mut self, generation: Generation) -> Records {
         self.generation = generation;
         self.sequence = 0;
-        self.nodes.remove(&self.owner).map(|values| values.records).unwrap_or_default()
+        self.nodes.remove(&self.owner).map_or_default(|values| values.records)
     }
 
     /// Sets a record of this node and returns the encoded `SignedValue`. An unchanged record is not signed again.

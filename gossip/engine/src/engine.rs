@@ -646,7 +646,7 @@ impl Engine {
             identity: Some(self.identity().into()),
             incarnation: self.cx.membership.incarnation().into(),
             asker: asker.and_then(|asker| self.cx.admission.get(asker)).map(|peer| (&peer.identity).into()),
-            wrong_source: asker.and_then(|asker| self.wrong_source(asker)).map(|at| at.to_string()).unwrap_or_default(),
+            wrong_source: asker.and_then(|asker| self.wrong_source(asker)).map_or_default(|at| at.to_string()),
             ..v1::Pong::default()
         }
     }

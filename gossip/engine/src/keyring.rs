@@ -300,7 +300,7 @@ impl Keyring {
         let authority = self.authority.as_ref().ok_or(StatementError::UnknownAdministrator)?;
         let statement = authority.open(signed)?;
         let version = statement::version(statement.revision, signed);
-        let known = self.signed.as_ref().map(|known| &known.statement[..]).unwrap_or_default();
+        let known = self.signed.as_ref().map_or_default(|known| &known.statement[..]);
         if (version, &signed.statement[..]) <= (self.version, known) {
             return Ok(None);
         }

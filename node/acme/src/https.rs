@@ -55,7 +55,7 @@ impl Https {
         ensure!(url.scheme_str() == Some("https"), "it is not an HTTPS URL");
         let authority = url.authority().context("it has no host")?;
         request.headers_mut().insert(HOST, authority.as_str().parse()?);
-        *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        *request.uri_mut() = url.path_and_query().cloned().map_or_default(Uri::from);
 
         let host = authority.host().trim_matches(['[', ']']).to_owned();
         let stream = dial::connect_local_by_name(&host, url.port_u16().unwrap_or(443)).await?;

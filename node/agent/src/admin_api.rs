@@ -199,7 +199,7 @@ impl Source for AdminApi {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
             },
             mesh: self.state.proxy.identity.load().trust_domain().to_string(),
-            generation: this.map(|member| member.generation).unwrap_or_default(),
+            generation: this.map_or_default(|member| member.generation),
             uptime: self.state.started.elapsed().as_secs(),
             not_ready: None,
             members: count_members(&view),

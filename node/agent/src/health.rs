@@ -112,7 +112,7 @@ async fn publish(endpoint: &LocalEndpoint, transition: &Transition, registry: &R
 
 fn report(endpoint: &LocalEndpoint, transition: &Transition, recorder: &Recorder) {
     let LocalEndpoint { service, instance, port, application: address, .. } = endpoint;
-    let reason = transition.error.as_ref().map(ToString::to_string).unwrap_or_default();
+    let reason = transition.error.as_ref().map_or_default(ToString::to_string);
     let reason = reason.as_str();
 
     let change = match transition.to {

@@ -128,7 +128,7 @@ fn members(proxy: &ProxyState, view: &View, limited: &[ServiceName]) -> BTreeMap
     let quota_member = |member: &starling_gossip::Member| Member {
         is_up: member.state.is_up(),
         generation: member.generation,
-        may_run: member.certificate.as_ref().map(|certificate| certificate.services.clone()).unwrap_or_default(),
+        may_run: member.certificate.as_ref().map_or_default(|certificate| certificate.services.clone()),
         offers: BTreeSet::new(),
     };
     let mut members: BTreeMap<_, _> = present.map(|member| (member.id, quota_member(member))).collect();
@@ -157,7 +157,7 @@ fn add_backends(
     let mut gained = BTreeSet::new();
 
     for parent in limited {
-        let backends = table.service(parent).map(|routes| routes.other_backends(parent)).unwrap_or_default();
+        let backends = table.service(parent).map_or_default(|routes| routes.other_backends(parent));
         for node in backends.into_iter().flat_map(|backend| nodes_of(view, backend)) {
             if let Some(member) = members.get_mut(&node.id)
                 && node.protects_routes()
@@ -264,7 +264,7 @@ impl Saver {
 pub(crate) fn usage(quotas: &Quotas, view: &View, query: &QuotaQuery) -> QuotaUsage {
     let name = |node: NodeId| view.members.get(&node).map_or_else(|| node.short(), |member| member.name.clone());
     let quota = query.service.parse().ok().and_then(|service| quotas.limited(&service));
-    quota.map(|quota| quota.usage(&query.keys, name, Instant::now())).unwrap_or_default()
+    quota.map_or_default(|quota| quota.usage(&query.keys, name, Instant::now()))
 }
 
 /// Publishes the counters by the macros of `metrics`.

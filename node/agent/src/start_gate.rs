@@ -85,7 +85,7 @@ fn has_received_documents(state: &State, data_dir: &Path) -> bool {
 }
 
 fn record_arrival(data_dir: &Path, store: &Store) {
-    let fingerprint = store.first_fingerprint().map(|hash| hash.to_string()).unwrap_or_default();
+    let fingerprint = store.first_fingerprint().map_or_default(|hash| hash.to_string());
 
     match atomic_file::replace(&data_dir.join(RECEIVED_FILE), fingerprint.as_bytes(), atomic_file::PUBLIC) {
         Ok(()) => {

@@ -248,7 +248,7 @@ impl CaptureStatus {
         for listener in listeners.iter().filter(|listener| listener.state != BOUND) {
             let address = listener.address;
             let owner = tokio::task::spawn_blocking(move || capture::find_port_owner(address)).await;
-            let owner = owner.ok().flatten().map(|owner| format!(", by {owner}")).unwrap_or_default();
+            let owner = owner.ok().flatten().map_or_default(|owner| format!(", by {owner}"));
             let found = format!("{} is not served at {}: {}{owner}", listener.name, listener.address, listener.state);
             let hint = format!("stop the program that has the port, or set {}; then restart the agent", listener.name);
             reports.push(CheckReport::warning("ports", found, hint));

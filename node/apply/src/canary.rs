@@ -76,7 +76,7 @@ impl Canary {
                 let is_released = weight > 0 && serving.iter().all(|version| *version == new.version.as_deref());
                 if is_released { BTreeSet::new() } else { serving.into_iter().flatten().collect() }
             }
-            None => split.previous_rule().map(|rule| instances.successors(service, called, rule)).unwrap_or_default(),
+            None => split.previous_rule().map_or_default(|rule| instances.successors(service, called, rule)),
         };
 
         // The weights do not separate old from new if an old backend means all versions, if there is no old backend and the

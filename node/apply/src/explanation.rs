@@ -72,7 +72,7 @@ impl Explanation {
         Some(Self {
             denied_by_default: arrivals.iter().filter(is_closed).map(|arrival| arrival.service.clone()).collect(),
             inherited: arrivals.iter().flat_map(|arrival| arrival.inherited.clone()).collect(),
-            quotas: store.map(|store| limits(store, &call, &arrivals)).unwrap_or_default(),
+            quotas: store.map_or_default(|store| limits(store, &call, &arrivals)),
             decision: combined(arrivals),
             at_pod_ip: at_pod_ip.and_then(combined),
         })

@@ -82,7 +82,7 @@ fn refuse_empty_place(home: &HomeDocument, place: &Place, offered: &BTreeSet<&Pl
     let similar = nearest(&written, names.iter().map(String::as_str));
     let meant = offered.iter().zip(&names).find(|(_, name)| Some(name.as_str()) == similar);
 
-    let suggestion = meant.map(|(place, _)| format!(" (did you mean {place}?)")).unwrap_or_default();
+    let suggestion = meant.map_or_default(|(place, _)| format!(" (did you mean {place}?)"));
     Refusal::new(RefusalKind::NotFound, message, format!("places with an instance: {}{suggestion}", node_list(offered)))
 }
 

@@ -19,7 +19,7 @@ pub fn table_of(store: &Store) -> RouteTable {
 
 /// Builds an authorizer that decides as the mesh would after `manifests` are applied.
 pub fn authorizer(store: Option<&Store>, manifests: &[Manifest], offered: OfferedPorts) -> Authorizer {
-    let mut policies = store.map(Policies::of_store).unwrap_or_default();
+    let mut policies = store.map_or_default(Policies::of_store);
     for policy in manifests.iter().filter_map(Manifest::policy) {
         policies = policies.with(policy.clone());
     }

@@ -155,7 +155,7 @@ impl RouteChange {
         for route in self.routes() {
             let surprise = |finding| Surprise { route: &route.name, finding };
             let previous = self.previous(route);
-            let known = previous.map(|previous| self.effect(&self.before).surprises(previous)).unwrap_or_default();
+            let known = previous.map_or_default(|previous| self.effect(&self.before).surprises(previous));
 
             for (rule, problem) in self.effect(&self.after).surprises(route) {
                 if Some(rule) == intended || !known.iter().any(|(_, known)| known.message == problem.message) {

@@ -45,8 +45,7 @@ impl Scope {
     /// Such as `orders port 9090 from shop/*`.
     fn name(&self) -> String {
         let port = if self.port == 0 { String::new() } else { format!(" port {}", self.port) };
-        let from =
-            self.consumer.as_ref().map(|consumer| format!(" from {}/*", consumer.namespace())).unwrap_or_default();
+        let from = self.consumer.as_ref().map_or_default(|consumer| format!(" from {}/*", consumer.namespace()));
         format!("{}{port}{from}{}", self.service, if self.is_grpc { " (gRPC)" } else { "" })
     }
 }

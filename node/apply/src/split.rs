@@ -366,7 +366,7 @@ impl<'s> Split<'s> {
     /// successor would get nothing.
     fn check_successors(&self, replaced: &Backend, port: u16, instances: &Instances) -> Result<(), Refusal> {
         let service = self.service;
-        let successors = self.previous_rule().map(|rule| instances.successors(service, port, rule)).unwrap_or_default();
+        let successors = self.previous_rule().map_or_default(|rule| instances.successors(service, port, rule));
         let is_unnamed =
             |version: &&str| self.weights.iter().all(|assignment| assignment.name != version_name(version));
         let Some(successor) = successors.into_iter().find(is_unnamed) else { return Ok(()) };

@@ -135,7 +135,7 @@ fn key(global: &Global, file: &Path) -> Result<(), Failure> {
 /// One row per administrator and role, with all its namespaces.
 fn administrator_rows(store: &Store) -> Vec<Administrator> {
     let mut rows: Vec<Administrator> = Vec::new();
-    for right in store.mesh().map(|mesh| &mesh.spec.administrators[..]).unwrap_or_default() {
+    for right in store.mesh().map_or_default(|mesh| &mesh.spec.administrators[..]) {
         match rows.iter_mut().find(|row| (&row.name, row.key, row.role) == (&right.name, right.key, right.role)) {
             Some(row) => row.namespaces.extend(right.namespaces.iter().cloned()),
             None => rows.push(right.clone()),

@@ -239,7 +239,7 @@ async fn policy(State(dashboard): Shared) -> Response {
     let found = tokio::try_join!(dashboard.client.signed_documents(), dashboard.search.requests(&denied, None, None));
     respond(found.map(|(report, mut denied)| {
         denied.items.retain(|span| span.verdict == SpanVerdict::Denied);
-        Json(json!({ "documents": store_of(&report).map(|store| documents(&store)).unwrap_or_default(), "denied": denied.items, "missing": denied.missing, "need_key": denied.need_key }))
+        Json(json!({ "documents": store_of(&report).map_or_default(|store| documents(&store)), "denied": denied.items, "missing": denied.missing, "need_key": denied.need_key }))
     }))
 }
 
@@ -272,7 +272,7 @@ fn documents(store: &Store) -> Vec<Value> {
             "at": document.signed_at(),
             "conflicts": conflicts,
             "effect": effect(&name.kind, &spec(document)),
-            "diff": changed_lines(&before.map(yaml).unwrap_or_default(), &yaml(document)),
+            "diff": changed_lines(&before.map_or_default(yaml), &yaml(document)),
         })
     };
     all.into_iter().take(MAX_ROWS).map(describe).collect()

@@ -71,7 +71,7 @@ fn grouped(command: Command) -> Command {
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for verb in names.iter().filter_map(|name| command.find_subcommand(name)) {
-            let about = verb.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = verb.get_about().map_or_default(ToString::to_string);
             let _ = writeln!(template, "  {literal}{:width$}{literal:#}  {about}", verb.get_name());
         }
     }

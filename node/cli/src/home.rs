@@ -233,9 +233,7 @@ impl Effect {
 
         let client = global.client();
         let effect = match client.homes().await {
-            Ok(reports) => {
-                reports.iter().find(|report| report.service == home.service).map(Self::of).unwrap_or_default()
-            }
+            Ok(reports) => reports.iter().find(|report| report.service == home.service).map_or_default(Self::of),
             Err(ClientError::NotFound(_)) => {
                 let warning = Finding::warning("the effect is unknown, because this agent's version ignores homes");
                 Self { warnings: vec![warning.with_hint("upgrade it")], ..Self::default() }

@@ -252,7 +252,7 @@ fn name_of_repeated_join(token: &JoinToken, arguments: &Arguments) -> Result<Str
         return Ok(identity.spiffe().node().to_owned());
     }
 
-    let lacking = identity.map(|identity| lacking_services(token, &identity)).unwrap_or_default();
+    let lacking = identity.map_or_default(|identity| lacking_services(token, &identity));
     let detail = if lacking.is_empty() { String::new() } else { format!(", without {}", lacking.join(", ")) };
 
     let message = format!("{} has an identity already{detail}", arguments.dir.display());

@@ -283,7 +283,7 @@ async fn run_step(
 /// Checks that all members that are up are ready for the step.
 fn check_members(report: &KeyringReport, step: Step, epoch: u32) -> Result<(), Failure> {
     let behind = behind(report);
-    let missing = report.keys.iter().find(|key| key.epoch == epoch).map(|key| &key.missing[..]).unwrap_or_default();
+    let missing = report.keys.iter().find(|key| key.epoch == epoch).map_or_default(|key| &key.missing[..]);
     let (lacking, what): (Vec<&str>, _) = match step {
         Step::Use(_) => (missing.iter().map(String::as_str).collect(), "not known to accept that key"),
         _ => (behind, "not known to use another key"),

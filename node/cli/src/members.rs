@@ -77,7 +77,7 @@ const LISTING: Listing<MemberReport> = Listing {
 };
 
 fn certificate(member: &MemberReport, field: fn(&CertificateReport) -> String) -> String {
-    member.certificate.as_ref().map(field).unwrap_or_default()
+    member.certificate.as_ref().map_or_default(field)
 }
 
 fn validity(certificate: &CertificateReport) -> String {
@@ -89,7 +89,7 @@ fn validity(certificate: &CertificateReport) -> String {
 }
 
 fn ephemeral(seconds: Option<u64>) -> String {
-    seconds.map(|seconds| duration::short(Duration::from_secs(seconds))).unwrap_or_default()
+    seconds.map_or_default(|seconds| duration::short(Duration::from_secs(seconds)))
 }
 
 fn services(certificate: &CertificateReport) -> String {
@@ -172,7 +172,7 @@ fn show(format: Format, changed: &[MemberReport], titles: bool, widths: &mut Vec
         Format::Table | Format::Wide => Ok(write_stdout(&LISTING.continue_table(format, changed, titles, widths))?),
         // One JSON document per line, so that readers can stream.
         Format::Json => {
-            let line = |member| serde_json::to_string(member).map(|line| line + "\n").unwrap_or_default();
+            let line = |member| serde_json::to_string(member).map_or_default(|line| line + "\n");
             Ok(write_stdout(&changed.iter().map(line).collect::<String>())?)
         }
         Format::Yaml => changed.iter().try_for_each(|member| {

@@ -38,7 +38,7 @@ enum NoReport {
 pub(super) async fn check(global: &Global) -> Result<Vec<CheckReport>, ClientError> {
     let client = global.client();
     let store = store_of(&client.signed_documents().await?).ok();
-    let revoked = store.as_ref().map(starling_documents::Store::revocations).unwrap_or_default();
+    let revoked = store.as_ref().map_or_default(starling_documents::Store::revocations);
     let mut members = client.members().await?;
     members.retain(|member| !revoked.has_key(member.id));
 

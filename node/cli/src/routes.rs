@@ -191,7 +191,7 @@ fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> 
 
 /// Names the members that ignore routes and faults.
 pub(super) async fn warn_of_older_members(global: &Global) {
-    let unsupported = global.client().mesh_faults().await.map(|report| report.unsupported).unwrap_or_default();
+    let unsupported = global.client().mesh_faults().await.map_or_default(|report| report.unsupported);
     warn_of_unsupported(&unsupported);
 }
 
@@ -290,9 +290,8 @@ async fn settings(
     rule: &RouteSettings,
     headers: &HeaderList,
 ) -> Vec<SettingReport> {
-    let [parent, backend] = services.map(|service| async move {
-        global.client().why(service).await.map(|report| report.settings).unwrap_or_default()
-    });
+    let [parent, backend] = services
+        .map(|service| async move { global.client().why(service).await.map_or_default(|report| report.settings) });
     let parent = parent.await;
     let mut settings = backend.await;
 

@@ -84,7 +84,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let documents = if is_request { documents? } else { documents.unwrap_or_default() };
 
     let store = documents.as_ref().map(store_with_trials).transpose()?;
-    let table = store.as_ref().map(table_of).unwrap_or_default();
+    let table = store.as_ref().map_or_default(table_of);
     let links = links_of(store.as_ref(), &[]);
 
     let is_import = |service: &ServiceName| links.iter().any(|link| link.imports.values().any(|name| name == service));
@@ -122,7 +122,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         return explain_request(global, &service, arguments, store.as_ref(), &table, terms, crossing).await;
     }
 
-    let link_rows = crossing.as_ref().map(Crossing::rows).unwrap_or_default();
+    let link_rows = crossing.as_ref().map_or_default(Crossing::rows);
     let rules = routes::rules(global, &service, table.service(&service)).await;
     let notices = holds_behind(global, &service, table.service(&service)).await;
     let is_routed = !rules.is_empty() || crossing.is_some();

@@ -131,7 +131,7 @@ fn of_keys(keys: &crate::Telemetry, base: &Uri, signal: Signal) -> Collector {
 }
 
 fn request_url(base: &Uri, default_port: Option<u16>, path: &str) -> Uri {
-    let port = base.port_u16().or(default_port).map(|port| format!(":{port}")).unwrap_or_default();
+    let port = base.port_u16().or(default_port).map_or_default(|port| format!(":{port}"));
     let url = format!("{}://{}{port}{path}", base.scheme_str().unwrap_or("http"), base.host().unwrap_or_default());
     url.parse().unwrap_or_else(|_| base.clone())
 }

@@ -150,7 +150,7 @@ impl Engine {
         let response = engine.get("/_ping").await?.context("it does not serve the Docker API")?;
 
         let version = response.headers().get("api-version").and_then(|version| version.to_str().ok());
-        engine.prefix = version.map(|version| format!("/v{version}")).unwrap_or_default();
+        engine.prefix = version.map_or_default(|version| format!("/v{version}"));
         engine.is_podman = response.headers().contains_key("libpod-api-version");
         Ok(engine)
     }
@@ -187,7 +187,7 @@ impl Engine {
 
     /// The names of any container.
     pub(crate) async fn names(&self, id: &str) -> anyhow::Result<NetworkNames> {
-        Ok(self.inspection(id).await?.as_ref().map(Inspection::names).unwrap_or_default())
+        Ok(self.inspection(id).await?.as_ref().map_or_default(Inspection::names))
     }
 
     async fn inspection(&self, id: &str) -> anyhow::Result<Option<Inspection>> {

@@ -14,6 +14,6 @@ pub(crate) async fn would_start_docker(socket: &Path) -> bool {
 
     let mut command = Command::new("systemctl");
     let output = command.args(["is-active", "docker.socket", "docker.service"]).kill_on_drop(true).output().await;
-    let states = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+    let states = output.map_or_default(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     matches!(states.lines().collect::<Vec<_>>()[..], ["active", "inactive" | "deactivating" | "failed"])
 }

@@ -5,7 +5,6 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -157,7 +156,7 @@ impl Watcher {
     }
 
     /// Leaves its subscription in `events`, which may outlast the error.
-    async fn follow(&mut self, events: &mut Option<Events>) -> anyhow::Result<Infallible> {
+    async fn follow(&mut self, events: &mut Option<Events>) -> anyhow::Result<!> {
         let engine = Engine::connect(self.socket.path()).await?;
         // Subscribe to events before the first listing, so that no change falls between the two.
         let events = events.insert(engine.events().await?);

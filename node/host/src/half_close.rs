@@ -4,7 +4,6 @@
 //! The response would then be lost, and the client would hang. Other connections get no frequent keep-alives: one that is
 //! sent while a firewall reload has removed the rules resets its connection.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ const DELAY: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(15);
 
 /// Keeps a connection alive once its peer has half-closed it, even if data is still unread. Poll it while the peer waits.
-pub async fn watch(stream: Option<&TcpStream>) -> Infallible {
+pub async fn watch(stream: Option<&TcpStream>) -> ! {
     if let Some(stream) = stream {
         // Tokio registers no socket for urgent data, so only the end of the peer's data completes this.
         let _ = stream.ready(Interest::PRIORITY).await;
@@ -26,7 +25,7 @@ pub async fn watch(stream: Option<&TcpStream>) -> Infallible {
 }
 
 /// Keeps a connection alive that one of its ends has half-closed.
-pub async fn keep_alive(stream: Option<&TcpStream>) -> Infallible {
+pub async fn keep_alive(stream: Option<&TcpStream>) -> ! {
     if let Some(stream) = stream {
         tokio::time::sleep(DELAY).await;
 

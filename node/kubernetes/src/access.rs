@@ -103,7 +103,7 @@ impl Tunnel for ClusterTunnel {
     }
 
     fn agent(&self) -> String {
-        self.dialer.last_agent.lock().as_ref().map(ToString::to_string).unwrap_or_default()
+        self.dialer.last_agent.lock().as_ref().map_or_default(ToString::to_string)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Dials and runs the bulk connections of a session, and moves streams to them (decision 19).
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +37,7 @@ pub(crate) struct Bulk {
 
 impl Bulk {
     /// Arranges the moves that the session's streams request.
-    pub(crate) async fn move_streams(&self, mut requests: mpsc::Receiver<Move>) -> Infallible {
+    pub(crate) async fn move_streams(&self, mut requests: mpsc::Receiver<Move>) -> ! {
         let mut moving = JoinSet::new();
         while let Some(request) = requests.recv().await {
             while moving.try_join_next().is_some() {}
@@ -59,7 +58,7 @@ impl Bulk {
     }
 
     /// Dials a connection whenever this gateway needs one, or the peer has `requested` one. Only for a dialed session.
-    pub(crate) async fn dial_on_demand(&self, requested: &Notify) -> Infallible {
+    pub(crate) async fn dial_on_demand(&self, requested: &Notify) -> ! {
         let mut dials = JoinSet::new();
         loop {
             let is_own = tokio::select! {
@@ -111,11 +110,11 @@ impl Bulk {
             let retiring = async {
                 self.session.connection.silent().await;
                 connection.on_draining();
-                pending::<Infallible>().await
+                pending::<!>().await;
             };
 
             tokio::select! {
-                never = retiring => match never {},
+                never = retiring => never,
                 _ = self.session.connection.closed() => {}
                 _ = connection.closed() => {}
                 () = self.until_unused(&connection), if is_own => {}

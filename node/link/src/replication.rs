@@ -3,7 +3,6 @@
 //! chitchat trusts its peers. So each session has an instance of its own, with two nodes, and `check` sees each message first.
 //! Liveness comes from the connection.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -74,7 +73,7 @@ pub async fn run(
     inbox: mpsc::Receiver<Bytes>,
     outbox: mpsc::Sender<Bytes>,
     on_offers: impl Fn(Offers),
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     let peer = side.other().id();
     let needs_repair = Arc::new(Notify::new());
     let socket = ChannelSocket { peer: side.other(), inbox, outbox, on_dropped: Arc::clone(&needs_repair) };

@@ -4,7 +4,6 @@
 
 mod lifecycle;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
@@ -107,9 +106,9 @@ impl Running {
             Err(error) = replication::run(side, self.link.exports.subscribe(), inbox, outbox, on_offers) => error,
             error = self.supervise() => error,
             error = self.worker.serve_calls(&self.link, &self.session, connection) => error,
-            never = bulk.move_streams(move_requests) => match never {},
-            never = bulk.dial_on_demand(&self.bulk_requested), if self.session.dialed.is_some() => match never {},
-            never = self.probe() => match never {},
+            never = bulk.move_streams(move_requests) => never,
+            never = bulk.dial_on_demand(&self.bulk_requested), if self.session.dialed.is_some() => never,
+            never = self.probe() => never,
             () = connection.peer_gone() => LinkError::Closed,
         };
 
@@ -124,7 +123,7 @@ impl Running {
     }
 
     /// Admits the peer again after each change of its mesh's documents or its certificate, and when that expires.
-    async fn recheck_peer(&self) -> Result<Infallible, LinkError> {
+    async fn recheck_peer(&self) -> Result<!, LinkError> {
         let mut partners = self.link.partner.subscribe();
         let mut chains = self.chain.subscribe();
         loop {
@@ -141,7 +140,7 @@ impl Running {
         }
     }
 
-    async fn read(&self, recv: &mut RecvHalf, chitchat: &mpsc::Sender<Bytes>) -> Result<Infallible, LinkError> {
+    async fn read(&self, recv: &mut RecvHalf, chitchat: &mpsc::Sender<Bytes>) -> Result<!, LinkError> {
         loop {
             let message: v1::LinkMessage = recv.recv_head(MAX_MESSAGE).await?;
             match message.kind {
@@ -163,7 +162,7 @@ impl Running {
         }
     }
 
-    async fn write(&self, send: &mut SendHalf, mut chitchat: mpsc::Receiver<Bytes>) -> Result<Infallible, LinkError> {
+    async fn write(&self, send: &mut SendHalf, mut chitchat: mpsc::Receiver<Bytes>) -> Result<!, LinkError> {
         let mut statuses = self.own_status.subscribe();
         let mut trusts = self.link.own_trust.subscribe();
         // This mesh's documents or this node's certificate may have changed since the handshake, so send them again.
@@ -191,7 +190,7 @@ impl Running {
 
     /// Notices a silent peer on an idle link, and holds NAT entries open. The sessions of a peer take turns, so the traffic
     /// does not grow with their number.
-    async fn probe(&self) -> Infallible {
+    async fn probe(&self) -> ! {
         let mut sessions = self.link.link.sessions.subscribe();
         loop {
             let turn = tokio::select! {

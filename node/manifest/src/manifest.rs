@@ -202,9 +202,9 @@ impl Manifest {
                 .map(|problem| Finding::warning_at(&problem.key, &problem.cause, &problem.hint))
                 .collect(),
             Content::Quota(quota, _) => quota.warnings.clone(),
-            Content::Route(body, _) => Route::read(&self.document_name(), body, Rights::Owner, None)
-                .map(|route| route.warnings)
-                .unwrap_or_default(),
+            Content::Route(body, _) => {
+                Route::read(&self.document_name(), body, Rights::Owner, None).map_or_default(|route| route.warnings)
+            }
             Content::Fault(_) | Content::Link(_) | Content::Home(_) | Content::Other => Vec::new(),
         }
     }

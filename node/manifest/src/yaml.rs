@@ -286,6 +286,12 @@ mod tests {
     }
 
     #[test]
+    fn local_tags_of_standard_types_are_accepted() {
+        let documents = parse("version: !str 2\nport: !int '80'\n").unwrap();
+        assert_eq!(documents[0].to_value(), serde_json::json!({ "version": "2", "port": 80 }));
+    }
+
+    #[test]
     fn cause_of_an_error_is_named_with_its_line() {
         for (text, line, cause) in [
             ("```yaml\nkind: a\n```\n", 1, "a line of Markdown"),

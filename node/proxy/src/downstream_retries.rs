@@ -68,7 +68,7 @@ impl DownstreamRetries {
 }
 
 fn spent_on_retries(clusters: &Clusters, destination: &ServiceName, now: Instant) -> DownstreamRetryRate {
-    clusters.cluster(destination).map(|cluster| cluster.budget().retry_load(now)).unwrap_or_default()
+    clusters.cluster(destination).map_or_default(|cluster| cluster.budget().retry_load(now))
 }
 
 #[cfg(test)]

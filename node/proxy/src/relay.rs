@@ -277,8 +277,8 @@ impl Relay<'_> {
         let result: Result<_, RelayError> = tokio::select! {
             biased;
             result = relaying => result,
-            never = &mut handing_over => match never {},
-            never = half_close::watch(self.local.socket()) => match never {},
+            never = &mut handing_over => never,
+            never = half_close::watch(self.local.socket()) => never,
         };
 
         if result.is_err() {
@@ -318,7 +318,7 @@ impl Relay<'_> {
         tokio::select! {
             biased;
             result = open_direction => result,
-            never = half_close::keep_alive(self.local.socket()) => match never {},
+            never = half_close::keep_alive(self.local.socket()) => never,
         }
     }
 

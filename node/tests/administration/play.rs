@@ -319,8 +319,8 @@ impl World {
         let side = self.side(at);
         let since = since.map(|steps| Timestamp::from_second(self.mesh.lock().now - steps * STEP_SECONDS).unwrap());
         let signer = self.signer(side, Signer::Owner);
-        let option = since.map(|since| format!(" --since {since}")).unwrap_or_default();
-        let refused = since.map(|since| self.first_seen_after(at, name, since)).unwrap_or_default();
+        let option = since.map_or_default(|since| format!(" --since {since}"));
+        let refused = since.map_or_default(|since| self.first_seen_after(at, name, since));
 
         let output = self.change(at, &format!("ca remove {name} {signer}{option}"), "")?;
         if output.ok || output.is_outdated_removal() {

@@ -1,6 +1,5 @@
 //! Test servers. Each has its own port; HTTP servers record their requests.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -160,7 +159,7 @@ impl Backend {
 }
 
 pub(crate) fn full(text: impl Into<Bytes>) -> AnyBody {
-    Full::new(text.into()).map_err(|never: Infallible| match never {}).boxed_unsync()
+    Full::new(text.into()).map_err(|never: !| never).boxed_unsync()
 }
 
 /// An address without a listener. Its socket stays bound, or the backend of another test could get the port. A

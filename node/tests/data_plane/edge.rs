@@ -237,7 +237,7 @@ async fn external_server(server: EdgeServer) -> SocketAddr {
                     let internal = ["x-forwarded-host", "x-forwarded-proto", "starling-retries"].map(header).concat();
                     assert_eq!(internal, "x-forwarded-host=- x-forwarded-proto=- starling-retries=- ");
                     let seen = ["host", "starling-source", "x-kept"].map(header).concat();
-                    Ok::<_, std::convert::Infallible>(Response::new(full(format!("{} {seen}", request.uri()))))
+                    Ok::<_, !>(Response::new(full(format!("{} {seen}", request.uri()))))
                 });
                 let _ =
                     hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;

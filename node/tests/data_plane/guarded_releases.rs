@@ -82,7 +82,7 @@ async fn editor_rolls_back_a_canary_that_breaks_one_path() {
     mesh.signed(&web, &format!("admin add alice {key}.pub --role editor --namespace default")).await.succeeds();
 
     let load = async {
-        for count in 0.. {
+        for count in 0..u64::MAX {
             web.call(if count % 10 == 0 { post("/checkout", "cart") } else { get("/") }).await;
         }
     };

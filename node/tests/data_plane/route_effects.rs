@@ -283,7 +283,7 @@ async fn requests_are_distributed_as_each_successful_command_prints() {
         let mut last_success = None;
 
         for (index, Step { command, file }) in steps.iter().enumerate() {
-            let file = file.as_ref().map(|text| format!(" {}", mesh.file(text))).unwrap_or_default();
+            let file = file.as_ref().map_or_default(|text| format!(" {}", mesh.file(text)));
             let output = mesh.signed(&web, &format!("{command}{file}")).await;
             if output.code == Some(0) {
                 last_success = Some(output);

@@ -5,6 +5,9 @@ mod heads;
 
 use std::time::{Duration, SystemTime};
 
+// Only the benchmarks use it, but a dev-dependency cannot be optional.
+#[cfg(feature = "gungraun")]
+use gungraun as _;
 use http::Method;
 use starling_config as config;
 use starling_proto::Protocol;

@@ -5,7 +5,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
@@ -256,7 +255,7 @@ fn spawn_connection(stream: TcpStream, server: Arc<Server>, connections: &Gracef
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request: Request<Incoming>| {
         let server = Arc::clone(&server);
-        async move { Ok::<_, Infallible>(server.respond(&request).await) }
+        async move { Ok::<_, !>(server.respond(&request).await) }
     });
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     let watched = connections.watch(connection);

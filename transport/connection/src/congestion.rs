@@ -64,7 +64,7 @@ impl Congestion {
     /// The congestion state of the current path of a connection.
     pub(crate) fn of(connection: &quinn::Connection) -> Arc<Self> {
         let controller = connection.congestion_state().into_any().downcast::<StreamCubic>();
-        controller.map(|controller| controller.shared).unwrap_or_default()
+        controller.map_or_default(|controller| controller.shared)
     }
 
     /// Lets the next transmission exceed the window.

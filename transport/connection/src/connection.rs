@@ -63,7 +63,7 @@ impl Connection {
             alpn,
             unused_stream: Mutex::new(None),
             has_unused_stream: AtomicBool::new(false),
-            monitor: monitor.map(OnceLock::from).unwrap_or_default(),
+            monitor: monitor.map_or_default(OnceLock::from),
             watched: AtomicBool::new(false),
             outstanding: AtomicUsize::new(0),
             streams: AtomicUsize::new(0),

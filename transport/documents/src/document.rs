@@ -96,7 +96,7 @@ impl Document {
             signed_at,
             deleted: body.is_none(),
             body: body.unwrap_or_default().into(),
-            fingerprint: fingerprint.map(|hash| Bytes::copy_from_slice(&hash.0)).unwrap_or_default(),
+            fingerprint: fingerprint.map_or_default(|hash| Bytes::copy_from_slice(&hash.0)),
             source: source.unwrap_or_default(),
         };
 

@@ -98,7 +98,7 @@ pub fn sign(content: &v1::EnrollmentContent, keys: &EnrollmentKeys, binding: &Bi
     v1::Enrollment {
         by_gossip_key: sign(&keys.gossip),
         by_certificate_key: sign(&keys.certificate),
-        by_proof_key: keys.proof.as_ref().map(sign).unwrap_or_default(),
+        by_proof_key: keys.proof.as_ref().map_or_default(sign),
         content,
     }
 }
@@ -303,7 +303,7 @@ impl IdentityFiles {
         };
         // Until the new certificate is in place, the key file also holds the old key.
         let path = dir.join(name::NODE_KEY);
-        let old = read(&path).map(Zeroizing::new).unwrap_or_default();
+        let old = read(&path).map_or_default(Zeroizing::new);
         write(&path, &Zeroizing::new(format!("{}{}", **key, *old)), Secret::Yes)?;
         write(&dir.join(name::NODE_CERTIFICATE), certificate, Secret::No)?;
         Ok(write(&path, key, Secret::Yes)?)

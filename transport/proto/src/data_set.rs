@@ -55,7 +55,7 @@ impl DataSet {
             Place::Host(node) => Self::of_containers(node),
             Place::Pods { service: own, cluster } if own == service => Self::of_own_service(*cluster),
             Place::Pods { service: other, cluster } => {
-                let cluster = cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
+                let cluster = cluster.map_or_default(|cluster| cluster.to_string());
                 Self(label_value(&format!("{cluster}-{}.{}", other.name(), other.namespace())))
             }
         }

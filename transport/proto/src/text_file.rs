@@ -84,7 +84,7 @@ fn code_page(bytes: &[u8], error: &std::str::Utf8Error) -> TextFileError {
 /// Detects a byte-order mark, or ASCII with every other byte zero.
 fn is_utf16(bytes: &[u8]) -> bool {
     let every_other_is_zero = |first: usize| {
-        let mut pairs = bytes.chunks_exact(2).take(8).peekable();
+        let mut pairs = bytes.as_chunks::<2>().0.iter().take(8).peekable();
         pairs.peek().is_some() && pairs.all(|pair| pair[first] == 0 && pair[1 - first] != 0)
     };
     bytes.starts_with(&[0xff, 0xfe])

@@ -34,7 +34,7 @@ impl<I: FaultInjector> Player<'_, I> {
         let result = timeout(step.timeout(), self.act(step)).await;
         let awaited = self.awaited.take();
         result.unwrap_or_else(|_| {
-            let cause = awaited.map(|cause| format!(": {cause}")).unwrap_or_default();
+            let cause = awaited.map_or_default(|cause| format!(": {cause}"));
             Err(timed_out(&format!("the step takes longer than {}{cause}", duration::format_compound(step.timeout()))))
         })?;
 

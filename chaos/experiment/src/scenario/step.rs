@@ -224,7 +224,7 @@ impl Step {
             }
             None if self.background || self.repeat.is_some() => error("background and repeat belong to a fault"),
             None if self.until.is_some() => error("until belongs to a fault"),
-            Some(Ok(_)) | None => self.problem_of_options().map(error).unwrap_or_default(),
+            Some(Ok(_)) | None => self.problem_of_options().map_or_default(error),
         }
     }
 

@@ -40,7 +40,7 @@ impl<'o> StepList<'o> {
         let Episode { number, link_fault, process_fault, time, calm } = episode;
 
         // Roles are selected first, while the hosts are healthy.
-        let mut cuts = link_fault.as_ref().map(|fault| self.cuts(fault, *number)).unwrap_or_default();
+        let mut cuts = link_fault.as_ref().map_or_default(|fault| self.cuts(fault, *number));
         let processes = process_fault.as_ref().map(|ProcessFault { kind, target, programs }| {
             let (halt, undo) = if *kind == FaultKind::Kill { ("kill", "start") } else { ("pause", "resume") };
             (halt, undo, json!({ "hosts": self.hosts_of(target, *number), "programs": programs }))

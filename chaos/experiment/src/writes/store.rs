@@ -147,7 +147,7 @@ fn stale(reads: &[Read], markers: &[u64]) -> Option<String> {
 }
 
 fn on(host: Option<&str>) -> String {
-    host.map(|host| format!(" on {host}")).unwrap_or_default()
+    host.map_or_default(|host| format!(" on {host}"))
 }
 
 #[cfg(test)]

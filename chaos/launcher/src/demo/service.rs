@@ -1,6 +1,5 @@
 //! The sample HTTP service of the demo, and its client.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -44,7 +43,7 @@ impl Service {
         }
     }
 
-    async fn respond(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn respond(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, !> {
         let mut body = json!({ "service": self.name, "host": self.host });
         let mut status = StatusCode::OK;
         if let Some((name, address)) = &self.next {

@@ -2,7 +2,6 @@
 //!
 //! `LISTEN` is where it listens, `CART_URL` where cart is.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -24,7 +23,7 @@ use tokio::sync::broadcast;
 /// Events that a reader may be behind before it misses the oldest.
 const BEHIND: usize = 64;
 
-type Body = UnsyncBoxBody<Bytes, Infallible>;
+type Body = UnsyncBoxBody<Bytes, !>;
 
 struct Shop {
     cart_url: String,

@@ -40,7 +40,7 @@ impl KeyringFile {
         let states: Vec<KeyringState> =
             stored.payloads.iter().filter_map(|payload| KeyringState::decode(*payload).ok()).collect();
 
-        let mut this = Self { path: path.to_owned(), file, epochs: states.last().map(epochs).unwrap_or_default() };
+        let mut this = Self { path: path.to_owned(), file, epochs: states.last().map_or_default(epochs) };
         if states.len() > 1 || stored.whole as u64 != length {
             if_writable(this.rewrite(states.last()))?;
         }

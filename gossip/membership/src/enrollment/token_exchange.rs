@@ -124,7 +124,7 @@ impl TokenExchange {
             expires: token.expires,
             pod: token.namespace.is_some(),
             namespace: token.namespace.clone().unwrap_or_default(),
-            signer: token.signer.map(|signer| Bytes::copy_from_slice(&signer.0)).unwrap_or_default(),
+            signer: token.signer.map_or_default(|signer| Bytes::copy_from_slice(&signer.0)),
             order: 0,
             issued: token.issued,
             regrant,

@@ -53,7 +53,7 @@ impl Starting {
     pub(super) async fn next_listener(&mut self, workloads: &BTreeMap<ContainerKey, Workload>) -> ContainerKey {
         let mut waits = FuturesUnordered::new();
         for (key, since) in &self.0 {
-            let targets = workloads.get(key).map(Workload::tcp_targets).unwrap_or_default();
+            let targets = workloads.get(key).map_or_default(Workload::tcp_targets);
             waits.push(async move {
                 while !listens(&targets).await {
                     tokio::time::sleep((since.elapsed() / 10).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;

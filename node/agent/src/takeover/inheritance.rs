@@ -194,7 +194,7 @@ async fn receive_or_kill(channel: &Channel) -> io::Result<(Kind, Vec<OwnedFd>)> 
 /// they are in use.
 pub(super) fn shared_settings(config: &Config, key: NodeId) -> BTreeMap<String, String> {
     let Config { node, mesh, admin, quota, dns, capture, .. } = config;
-    let address = |listen: Option<Listen>| listen.map(|listen| listen.address.to_string()).unwrap_or_default();
+    let address = |listen: Option<Listen>| listen.map_or_default(|listen| listen.address.to_string());
 
     let settings = [
         (KEY, key.to_string()),
@@ -204,7 +204,7 @@ pub(super) fn shared_settings(config: &Config, key: NodeId) -> BTreeMap<String, 
         ("mesh.bind", mesh.bind.to_string()),
         ("mesh.gossip_port", mesh.gossip_port.to_string()),
         ("mesh.quic_port", mesh.quic_port.to_string()),
-        ("mesh.link_port", mesh.link_address().map(|address| address.to_string()).unwrap_or_default()),
+        ("mesh.link_port", mesh.link_address().map_or_default(|address| address.to_string())),
         ("mesh.carrier", format!("{:?}", mesh.carriers)),
         ("admin.listen", address(admin.listen)),
         ("quota.listen", address(quota.listen)),

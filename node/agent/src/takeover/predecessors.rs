@@ -1,6 +1,5 @@
 //! The newer side of a takeover: retires the earlier processes when this one is ready, and supports them until they end.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,7 +149,7 @@ impl Takeover {
                     Ok(_) => {}
                     Err(_) => break,
                 },
-                never = &mut informing => match never {},
+                never = &mut informing => never,
                 _ = ticks.tick() => {
                     missed_reports += 1;
                     if missed_reports == MAX_MISSED_REPORTS {
@@ -168,7 +167,7 @@ impl Takeover {
     }
 
     /// Forwards the signed documents and the members without a valid certificate.
-    async fn inform(&self, channel: &Channel) -> Infallible {
+    async fn inform(&self, channel: &Channel) -> ! {
         let membership = &self.state.membership;
         let mut documents = membership.documents().subscribe();
         documents.mark_changed();

@@ -232,7 +232,7 @@ pub(super) fn replace_process(
 
 /// The directory in which the commands of a file run: its own, or for stdin the working directory.
 pub(super) fn directory_of(file: &Path) -> Result<PathBuf, Failure> {
-    Ok(std::path::absolute(file)?.parent().map(Path::to_owned).unwrap_or_default())
+    Ok(std::path::absolute(file)?.parent().map_or_default(Path::to_owned))
 }
 
 fn copy_logs(hosts: &VirtualHosts, directory: Option<&Path>) -> Result<(), Failure> {

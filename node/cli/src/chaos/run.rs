@@ -57,7 +57,7 @@ impl<'p> ScenarioFile<'p> {
         services: Option<&[String]>,
         hosts: Option<&Layout>,
     ) -> Result<(), Failure> {
-        let mut unknown = services.map(|services| scenario.unknown_services(services)).unwrap_or_default();
+        let mut unknown = services.map_or_default(|services| scenario.unknown_services(services));
         unknown.extend(scenario.unknown_hosts(hosts));
         if !unknown.is_empty() {
             return Err(self.refuse(RefusalKind::NotFound, unknown));

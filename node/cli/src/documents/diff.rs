@@ -47,7 +47,7 @@ impl Change {
     fn to_text(&self) -> String {
         let yaml = |spec: &Option<Value>| spec.as_ref().and_then(|spec| serde_saphyr::to_string(spec).ok());
         let lines = changed_lines(&yaml(&self.before).unwrap_or_default(), &yaml(&self.after).unwrap_or_default());
-        let source = self.source.as_ref().map(|source| format!("+ # source: {source}\n")).unwrap_or_default();
+        let source = self.source.as_ref().map_or_default(|source| format!("+ # source: {source}\n"));
 
         format!("{}\n{source}{lines}", self.document)
     }

@@ -245,7 +245,7 @@ mod tests {
             dst: dst.parse().unwrap(),
             src: src.map(|src| src.parse().unwrap()),
             method: request.map(|(method, _)| method.to_owned()),
-            path: request.map(|(_, path)| path.to_owned()).unwrap_or_default(),
+            path: request.map_or_default(|(_, path)| path.to_owned()),
             port: None,
             pinned: false,
             last: Timestamp::UNIX_EPOCH,

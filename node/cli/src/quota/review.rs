@@ -32,8 +32,8 @@ pub(crate) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<Stri
 
     let client = global.client();
     let Some(instances) = Instances::load(&client, [].into_iter()).await else { return Vec::new() };
-    let calls = client.mesh_stats(HOUR).await.map(|stats| stats.calls).unwrap_or_default();
-    let without_quotas = client.mesh_faults().await.map(|report| report.unsupported).unwrap_or_default();
+    let calls = client.mesh_stats(HOUR).await.map_or_default(|stats| stats.calls);
+    let without_quotas = client.mesh_faults().await.map_or_default(|report| report.unsupported);
 
     let mut bounds = Vec::new();
     for (manifest, quota @ Quota { service, limits, .. }) in quotas {

@@ -72,7 +72,7 @@ impl Docker {
         let stream = async move || {
             Body::from_stream(futures_util::stream::unfold(subscribed.subscribe(), async |mut events| {
                 let event: Value = events.recv().await.ok()??;
-                Some((Ok::<_, Infallible>(format!("{event}\n")), events))
+                Some((Ok::<_, !>(format!("{event}\n")), events))
             }))
         };
 

@@ -59,7 +59,7 @@ impl DamagedFiles {
     /// Renames the damaged files to `NAME.damaged`. Unlike copying, that also works for an unreadable file, and on a full
     /// disk.
     pub(super) fn move_aside(&self, path: &Path) -> io::Result<()> {
-        let unmoved = self.0.lock().get(path).map(|damage| damage.unmoved.clone()).unwrap_or_default();
+        let unmoved = self.0.lock().get(path).map_or_default(|damage| damage.unmoved.clone());
         if unmoved.is_empty() {
             return Ok(());
         }

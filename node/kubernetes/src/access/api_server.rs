@@ -64,7 +64,7 @@ impl ApiServer {
         };
 
         let mut list = self.call("list pods", &self.pod_rights(), list).await?;
-        Ok(list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())
+        Ok(list.get_mut("items").and_then(Value::as_array_mut).map_or_default(std::mem::take))
     }
 
     /// Starts a command in a container, with all three standard streams.

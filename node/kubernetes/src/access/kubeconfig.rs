@@ -76,7 +76,7 @@ fn unreadable(file: &Path, error: &KubeconfigError) -> TunnelError {
     let message = match error {
         // The parser's message quotes the surrounding lines, which may hold a token or a key.
         KubeconfigError::Parse(error) => {
-            let line = error.location().map(|location| format!(":{}", location.line())).unwrap_or_default();
+            let line = error.location().map_or_default(|location| format!(":{}", location.line()));
             format!("{file}{line}: invalid YAML, or not the structure of a kubeconfig")
         }
         KubeconfigError::ReadConfig(error, _) => format!("{file}: {error}"),

@@ -110,7 +110,7 @@ impl Filter {
             cluster: self.rules.cluster,
             namespace: pod.namespace.clone(),
             name: pod.name.clone(),
-            ip: pod.ip.map(|ip| ip.to_string()).unwrap_or_default(),
+            ip: pod.ip.map_or_default(|ip| ip.to_string()),
             labels: pod.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(","),
             needs_egress_rule,
         };

@@ -103,7 +103,7 @@ impl Watches {
 
     /// The policy resources of network plugins that the cluster uses, as `KIND.GROUP`.
     pub(super) fn foreign_kinds(&self) -> Vec<String> {
-        self.network.as_ref().map(|network| network.foreign_kinds.borrow().clone()).unwrap_or_default()
+        self.network.as_ref().map_or_default(|network| network.foreign_kinds.borrow().clone())
     }
 
     /// `None` until all objects are known.

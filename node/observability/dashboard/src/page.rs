@@ -342,7 +342,7 @@ impl<'m> Selection<'m> {
         if let Ok(at) = self.mesh.missing.binary_search_by(|missing| (*missing.node).cmp(name)) {
             return self.mesh.missing[at].reason.to_string();
         }
-        self.mesh.nodes.get(name).map(|state| state.certificate_problem.clone()).unwrap_or_default()
+        self.mesh.nodes.get(name).map_or_default(|state| state.certificate_problem.clone())
     }
 
     fn members(&self) -> Vec<PageMember> {
@@ -392,11 +392,11 @@ impl<'m> Selection<'m> {
                 (None, Endpoint::Unhealthy | Endpoint::Down) => (EndpointHealth::Down, "it is unhealthy".to_owned()),
                 (None, Endpoint::Draining) => (EndpointHealth::Degraded, "it drains".to_owned()),
             };
-            let instance = mesh.program(name, id).map(|program| program.instance.clone()).unwrap_or_default();
+            let instance = mesh.program(name, id).map_or_default(|program| program.instance.clone());
 
             PageEndpoint {
                 node: id.node.clone(),
-                instance: id.own_name().map(ToString::to_string).unwrap_or_default(),
+                instance: id.own_name().map_or_default(ToString::to_string),
                 port: id.port.clone(),
                 name: id.to_string(),
                 version: service.versions.get(id).cloned().unwrap_or_default(),
@@ -422,7 +422,7 @@ impl<'m> Selection<'m> {
             endpoints,
             all_endpoints: all,
             usable_endpoints: up,
-            stats: mesh.traffic.get(name).map(|traffic| traffic.stats(mesh.seconds)).unwrap_or_default(),
+            stats: mesh.traffic.get(name).map_or_default(|traffic| traffic.stats(mesh.seconds)),
             series,
         }
     }

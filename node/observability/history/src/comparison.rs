@@ -74,7 +74,7 @@ impl Regression {
             Criterion::Latency(percentile) => ("is slower", format!("p{percentile} ")),
             Criterion::Unanswered => ("leaves more requests unanswered", String::new()),
         };
-        let path = self.path.as_ref().map(|path| format!(" on {path}")).unwrap_or_default();
+        let path = self.path.as_ref().map_or_default(|path| format!(" on {path}"));
         format!("{new} {verb} than {old}{path} ({measure}{of_new} against {of_old})")
     }
 }

@@ -150,7 +150,7 @@ impl History {
     /// The traffic of a route in the last `seconds`. A period longer than a minute is extended back to the start of a
     /// bucket.
     pub fn window(&self, id: &RouteId, seconds: u64) -> Counts {
-        self.routes.get(id).map(|route| route.window(self.second, seconds)).unwrap_or_default()
+        self.routes.get(id).map_or_default(|route| route.window(self.second, seconds))
     }
 
     /// The usual 99th percentile of a route's latency; `None` while there are too few samples.

@@ -116,7 +116,7 @@ pub(crate) fn read_problem(path: &Path, error: &io::Error) -> Finding {
         (io::ErrorKind::PermissionDenied, _) => {
             // A private /tmp is empty, not forbidden.
             let sandbox = if is_home(path) { sandbox_hint(path) } else { None };
-            permission_hint(path) + &sandbox.map(|hint| format!("; {hint}")).unwrap_or_default()
+            permission_hint(path) + &sandbox.map_or_default(|hint| format!("; {hint}"))
         }
         (_, None) => "set `log` to the real path of the log files, or to a glob that matches only them".into(),
         _ => "check the file and its file system".into(),
@@ -135,7 +135,7 @@ pub(crate) fn no_match_problem(glob: &str) -> Finding {
     let hint = if path.is_dir() {
         format!("this is a directory; name its files, such as \"{glob}/*.log\"")
     } else {
-        let sandbox = sandbox_hint(path).map(|hint| format!("; {hint}")).unwrap_or_default();
+        let sandbox = sandbox_hint(path).map_or_default(|hint| format!("; {hint}"));
         format!("check the path, and that the program has started{sandbox}")
     };
     Finding::warning(format!("no file matches {glob}")).with_hint(hint)

@@ -318,7 +318,7 @@ impl<'a> Object<'a> {
     /// The message, followed by the other fields as `key=value`.
     fn text(&self) -> String {
         let message = MESSAGE_KEYS.iter().find_map(|name| self.0.iter().position(|(key, _)| is_key(key, &[name])));
-        let mut text = message.map(|index| unquote(self.0[index].1).trim_end().to_owned()).unwrap_or_default();
+        let mut text = message.map_or_default(|index| unquote(self.0[index].1).trim_end().to_owned());
         for (_, (key, value)) in self.0.iter().enumerate().filter(|(index, _)| Some(*index) != message) {
             let plain = unquote(value);
             let needs_quotes = plain.is_empty() || plain.contains(char::is_whitespace);

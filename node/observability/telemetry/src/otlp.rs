@@ -319,7 +319,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (sender, received) = mpsc::channel(10);
         tokio::spawn(async move {
-            for number in 0.. {
+            for number in 0..usize::MAX {
                 let status = answers[number.min(answers.len() - 1)];
                 let (stream, _) = listener.accept().await.unwrap();
                 let service = service_fn(|request: Request<Incoming>| {

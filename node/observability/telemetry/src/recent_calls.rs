@@ -127,7 +127,7 @@ impl RecentCalls {
         let (calls, has_more_paths) = self.all(UNIX_EPOCH + Duration::from_secs(second));
         let path = |call: RecentCall| RecentPath {
             pair: Pair::new(call.src.as_ref().map_or("", ServiceName::path), call.dst.path()),
-            method: call.method.map(|method| method.to_string()).unwrap_or_default(),
+            method: call.method.map_or_default(|method| method.to_string()),
             path: call.path,
             last: minute(call.last) * 60,
             port: call.port.into(),

@@ -56,7 +56,7 @@ impl EdgeStats {
         }
         Self {
             direction: edge.key.direction,
-            src: edge.key.src.as_ref().map(ToString::to_string).unwrap_or_default(),
+            src: edge.key.src.as_ref().map_or_default(ToString::to_string),
             dst: edge.key.dst_label(),
             requests: total.requests,
             failed: total.failed,

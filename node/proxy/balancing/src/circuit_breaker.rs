@@ -198,7 +198,7 @@ impl CircuitBreaker {
 
         let lease = now.saturating_sub(self.ejected_at.load(SeqCst)).clamp(SECOND, MAX_PROBE_LEASE);
         let probe = Probe { until: now + lease };
-        self.probe_until.fetch_update(SeqCst, SeqCst, |taken| (taken <= now).then_some(probe.until)).ok()?;
+        self.probe_until.try_update(SeqCst, SeqCst, |taken| (taken <= now).then_some(probe.until)).ok()?;
 
         // The state may have changed between the two reads: then this is no probe.
         if self.open_until.load(SeqCst) != until {

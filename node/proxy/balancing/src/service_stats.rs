@@ -240,7 +240,7 @@ impl HedgeBudget {
 
     /// Takes one hedged request; false if the credit is used up.
     pub(crate) fn withdraw(&self) -> bool {
-        self.0.fetch_update(Relaxed, Relaxed, |credit| credit.checked_sub(COST_PER_HEDGE)).is_ok()
+        self.0.try_update(Relaxed, Relaxed, |credit| credit.checked_sub(COST_PER_HEDGE)).is_ok()
     }
 }
 

@@ -332,7 +332,7 @@ impl Policies {
     /// The policies in effect.
     #[must_use]
     pub fn of_store(store: &Store) -> Self {
-        let default = store.mesh().map(|mesh| mesh.spec.authorization.default).unwrap_or_default();
+        let default = store.mesh().map_or_default(|mesh| mesh.spec.authorization.default);
         let in_effect = store.effective_of(KIND);
         let all = in_effect.filter_map(|found| AuthorizationPolicy::of_document(found.document).map(Arc::new));
         let audits_ports = store.mesh().is_some_and(|mesh| !mesh.spec.all_ports);

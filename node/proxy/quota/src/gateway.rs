@@ -149,7 +149,7 @@ fn gateway_keys(limit: &Limit, descriptors: &[Descriptor<'_>]) -> Vec<GatewayKey
         });
 
         let index = keys.iter().position(|known| known.key == key).unwrap_or_else(|| {
-            let caller = service.as_ref().map(ToString::to_string).unwrap_or_default();
+            let caller = service.as_ref().map_or_default(ToString::to_string);
             keys.push(GatewayKey { key, hits: 0, caller, positions: Vec::new() });
             keys.len() - 1
         });

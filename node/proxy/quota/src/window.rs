@@ -59,8 +59,8 @@ impl Per {
 
 /// In Unix seconds, like `time`. `None` if the date is out of range.
 fn start_of_next_month(time: u64) -> Option<u64> {
-    let date = Timestamp::from_second(time.try_into().ok()?).ok()?.to_zoned(TimeZone::UTC).date();
-    let first = date.last_of_month().tomorrow().ok()?.to_zoned(TimeZone::UTC).ok()?;
+    let date = Timestamp::from_second(time.try_into().ok()?).ok()?.to_zoned_datetime(TimeZone::UTC).date();
+    let first = date.last_of_month().tomorrow().ok()?.to_zoned_datetime(TimeZone::UTC).ok()?;
     first.timestamp().as_second().try_into().ok()
 }
 

@@ -160,7 +160,7 @@ impl Fault {
             return None;
         }
         let next = |hits: u64| self.first.is_none_or(|first| hits < first).then_some(hits + 1);
-        self.hits.fetch_update(Relaxed, Relaxed, next).ok()?;
+        self.hits.try_update(Relaxed, Relaxed, next).ok()?;
         Some(rng.random_range(self.delay.range()))
     }
 

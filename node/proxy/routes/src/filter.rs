@@ -434,7 +434,7 @@ impl Redirect {
         let host = self.hostname.as_deref().or(authority.as_ref().map(http::uri::Authority::host)).unwrap_or_default();
         // With a new scheme, the port of the request is not kept.
         let port = if self.scheme.is_some() { self.port } else { self.port.or_else(|| authority.as_ref()?.port_u16()) };
-        let port = port.filter(|port| *port != usual_port).map(|port| format!(":{port}")).unwrap_or_default();
+        let port = port.filter(|port| *port != usual_port).map_or_default(|port| format!(":{port}"));
 
         let target = if request.target.starts_with(b"/") { request.target } else { b"/" };
         let target = self.path.as_ref().map_or_else(|| target.to_vec(), |path| path.apply(target));

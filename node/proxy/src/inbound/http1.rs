@@ -173,7 +173,7 @@ async fn await_final_head(
                 continue;
             }
             _ = send.stopped() => return Err(caller_has_left()),
-            Some(never) = OptionFuture::from(making_room.as_mut()) => match never {},
+            Some(never) = OptionFuture::from(making_room.as_mut()) => never,
         };
 
         if head.has_unsupported_coding {
@@ -206,7 +206,7 @@ fn hop_head<'h>(
 ) -> HopHead<impl Iterator<Item = (&'h [u8], &'h [u8])>> {
     HopHead {
         status: head.status.as_u16(),
-        reason: head.custom_reason().map(ReasonPhrase::into_bytes).unwrap_or_default(),
+        reason: head.custom_reason().map_or_default(ReasonPhrase::into_bytes),
         headers: head.lines().chain(inbound.rate_limit_headers.beside(|| head.lines())),
         no_body,
         content_length: head.content_length,

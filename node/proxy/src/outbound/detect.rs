@@ -64,7 +64,7 @@ impl Undetected {
             biased;
             opened = speculation.into_tunnel() => Some(opened),
             () = abandonment::abandoned(&self.context, &self.to, &stream, self.caller.netns.as_deref()) => None,
-            never = half_close::watch(stream.plain()) => match never {},
+            never = half_close::watch(stream.plain()) => never,
         };
 
         match opened {

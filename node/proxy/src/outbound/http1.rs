@@ -270,7 +270,7 @@ impl Connection {
     async fn switch_or_reset(&self, response: ProxyResponse, request: RequestHead) -> NextStep {
         let (sent, switch) = match response {
             ProxyResponse::Tunnel(head, tunnel) => {
-                let protocol = request.upgrade.map(|upgrade| upgrade.protocol).unwrap_or_default();
+                let protocol = request.upgrade.map_or_default(|upgrade| upgrade.protocol);
                 (self.writer().send_switch(&head, &protocol).await, Switch::Tunnel(tunnel))
             }
             ProxyResponse::Connected(to, protocol) => {

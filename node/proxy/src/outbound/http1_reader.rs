@@ -238,7 +238,7 @@ impl Reader {
         tokio::select! {
             biased;
             () = self.wait_for_disconnect() => {}
-            never = half_close::watch(self.0.stream.plain()) => match never {},
+            never = half_close::watch(self.0.stream.plain()) => never,
         }
     }
 

@@ -314,7 +314,7 @@ async fn serve_request(
     } else {
         (RequestBody::Http2(Http2Body::new(recv)), None)
     };
-    let request_headers = protocol.map(|protocol| to_http1_upgrade(&mut head, protocol.as_str())).unwrap_or_default();
+    let request_headers = protocol.map_or_default(|protocol| to_http1_upgrade(&mut head, protocol.as_str()));
     let interim_responses = InterimResponses::new(true);
     let response = wait_for_response(shared, head, body, &interim_responses, &mut respond, &mut turn).await?;
     if !matches!(response, ProxyResponse::Complete(_)) {
@@ -442,7 +442,7 @@ async fn wait_for_response(
             biased;
             response = poll_fn(|cx| interim_responses.poll_with(pending_response.as_mut(), cx)) => response,
             _ = poll_fn(|cx| respond.poll_reset(cx)) => return Err(StreamReset::BeforeResponse),
-            never = turn.wait_for_service() => match never {},
+            never = turn.wait_for_service() => never,
         };
         if interim_responses.has_any() {
             for interim in interim_responses.take() {
@@ -495,7 +495,7 @@ async fn send(
             biased;
             frame = poll_fn(|cx| body.as_mut().poll_frame(cx)) => frame,
             _ = poll_fn(|cx| stream.poll_reset(cx)) => return Err(StreamReset::DuringResponse),
-            never = turn.wait_for_service() => match never {},
+            never = turn.wait_for_service() => never,
         };
         match frame.transpose() {
             Ok(None) => return Ok(stream.send_data(Bytes::new(), true)?),

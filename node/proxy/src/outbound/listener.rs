@@ -132,7 +132,7 @@ async fn accept_while_serving(
                 () = drain.closing_or_retired() => None,
             }
         };
-        let activity = place.as_ref().map(|place| place.activity().clone()).unwrap_or_default();
+        let activity = place.as_ref().map_or_default(|place| place.activity().clone());
         activity.busy();
         serve_at(place, context, serve_connection(Arc::clone(context), stream, activity));
     }

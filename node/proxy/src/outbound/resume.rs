@@ -86,7 +86,7 @@ impl PausedClient {
             let reopened = tokio::select! {
                 biased;
                 reopened = tunnel.reopen(previous.take(), &ticket) => reopened,
-                never = half_close::watch(stream.plain()) => match never {},
+                never = half_close::watch(stream.plain()) => never,
             };
             let local = LocalEnd::of(&stream);
             let (hop, drain_hold) = match reopened {

@@ -565,7 +565,7 @@ fn rewrite(rewrite: &Rewrite, head: &mut RequestHead) {
     }
     if let Some(hostname) = &rewrite.hostname {
         // The authority of the target would take precedence.
-        head.uri = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        head.uri = head.uri.path_and_query().cloned().map_or_default(Uri::from);
         head.headers.set(Known::Host, hostname);
     }
 }

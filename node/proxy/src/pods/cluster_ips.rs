@@ -79,7 +79,7 @@ impl ClusterIps {
         for (address, port) in ports {
             let is_kept = before.get(&address).is_some_and(|old| old.port.meshed().is_subset(&port.meshed()));
             let kept = if is_kept { before.remove(&address) } else { None };
-            let outdated = kept.map(|old| old.outdated.clone()).unwrap_or_default();
+            let outdated = kept.map_or_default(|old| old.outdated.clone());
             known.insert(address, Arc::new(KnownPort { address, port, outdated }));
         }
 

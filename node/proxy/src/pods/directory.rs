@@ -139,7 +139,7 @@ impl State {
 
         let known = |(ip, pod): (Ipv4Addr, Arc<Pod>)| {
             let old = before.get(&ip).filter(|old| is_same_instance(&old.pod, &pod));
-            let leaving = old.map(|old| old.leaving.clone()).unwrap_or_default();
+            let leaving = old.map_or_default(|old| old.leaving.clone());
             if pod.info.is_terminating {
                 leaving.cancel();
             }

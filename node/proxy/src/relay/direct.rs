@@ -58,7 +58,7 @@ pub(crate) async fn relay(
             None => {}
         },
         () = parking_due(&ticket, drain, &has_data) => {}
-        never = half_close::watch(client.plain()) => match never {},
+        never = half_close::watch(client.plain()) => never,
     }
 
     if let Some(sockets) = LocalSocket::new(client, for_client).zip(LocalSocket::new(server, for_server)) {

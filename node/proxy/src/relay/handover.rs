@@ -6,7 +6,6 @@
 //! either side can leave the relay where it is.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
@@ -93,8 +92,8 @@ impl Triggers<'_> {
         }
     }
 
-    async fn report_to_client(self) -> Infallible {
-        let Some(pausable) = self.pausable else { return pending().await };
+    async fn report_to_client(self) -> ! {
+        let Some(pausable) = self.pausable else { pending().await };
         loop {
             self.slowed.notified().await;
             pausable.report_slowed();
@@ -110,7 +109,7 @@ impl Handover {
         on_move: OnMove<'_>,
         triggers: Triggers<'_>,
         first: Connection,
-    ) -> Infallible {
+    ) -> ! {
         let counts = triggers.counts;
         match self {
             Self::Client(client) => {
@@ -124,7 +123,7 @@ impl Handover {
                 Box::pin(async {
                     tokio::select! {
                         () = run_server(&handovers, (caller, relay), successors, on_move, counts) => {}
-                        never = triggers.report_to_client() => match never {},
+                        never = triggers.report_to_client() => never,
                     }
                 })
                 .await;

@@ -9,7 +9,6 @@
 //!
 //! A reset by a program takes the same steps, because the reset of a stream would overtake its last bytes.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -131,7 +130,7 @@ async fn empty_stream(
                 Some(bytes) => unwritten.extend_from_slice(&bytes),
                 None => is_at_end = true,
             },
-            never = &mut repeating, if other.is_none() => match never {},
+            never = &mut repeating, if other.is_none() => never,
             () = &mut timeout => return Err(RelayError::NotPaused),
         }
     };
@@ -152,7 +151,7 @@ async fn empty_stream(
 }
 
 /// Repeats a notice, because the other end drops one that arrives before its relay has begun.
-async fn repeat(pausable: &Pausable, notice: PauseNotice) -> Infallible {
+async fn repeat(pausable: &Pausable, notice: PauseNotice) -> ! {
     let mut delay = FIRST_REPEAT_DELAY;
     loop {
         tokio::time::sleep(delay).await;

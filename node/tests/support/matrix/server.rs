@@ -1,7 +1,5 @@
 //! A program for each protocol. It replies with its name, and with the request headers that it received.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
@@ -34,7 +32,7 @@ async fn serve(mut stream: TcpStream, protocol: Protocol, name: &'static str) {
     match protocol {
         Protocol::Http1 => {
             let respond = move |request: Request<Incoming>| async move {
-                Ok::<_, Infallible>(response(&request, name).map(|()| String::new()))
+                Ok::<_, !>(response(&request, name).map(|()| String::new()))
             };
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service_fn(respond))

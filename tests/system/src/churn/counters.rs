@@ -159,7 +159,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn begin(&self) {
-        self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some(left.saturating_sub(1))).ok();
+        self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some(left.saturating_sub(1))).ok();
         self.counters.count(Outcome::Started);
         self.progress.notify_one();
     }

@@ -6,7 +6,6 @@
 //! for the response, or a status for the `first` responses; the query `delay=1s` delays it.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
 use std::sync::Arc;
@@ -68,7 +67,7 @@ async fn echo(listener: TcpListener, version: &'static str, programs: Arc<Mutex<
             if let Some(delay) = delay {
                 tokio::time::sleep(delay).await;
             }
-            Ok::<_, Infallible>(response.body(Full::<Bytes>::default()).unwrap())
+            Ok::<_, !>(response.body(Full::<Bytes>::default()).unwrap())
         }
     };
     listener.set_nonblocking(true).unwrap();

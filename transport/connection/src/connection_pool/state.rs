@@ -265,7 +265,7 @@ impl<L: PooledConnection, E: DialError> PoolState<L, E> {
     }
 
     pub(crate) fn status(&self, spiffe: &SpiffeId, now: Instant) -> PeerStatus {
-        self.peers.get(spiffe).map(|peer| peer.status(now)).unwrap_or_default()
+        self.peers.get(spiffe).map_or_default(|peer| peer.status(now))
     }
 
     /// Whether [`Self::poll_outputs`] would dial this peer now.

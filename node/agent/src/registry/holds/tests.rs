@@ -202,7 +202,7 @@ impl Node {
         let labels =
             [(CONTAINER_LABEL, kind != Registered), (VOLUMES_LABEL, kind == Volume), (HELD_LABEL, self.is_held)];
         let record = |holds: &Holds| {
-            let home = holds.stored.services.get(&db()).map(|home| home.record(&data(n, kind))).unwrap_or_default();
+            let home = holds.stored.services.get(&db()).map_or_default(|home| home.record(&data(n, kind)));
             v1::HomeRecord { has_storage: kind != Cache, ..home }
         };
 

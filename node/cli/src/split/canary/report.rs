@@ -59,7 +59,7 @@ const EVIDENCE: Listing<Row> = Listing {
 impl Row {
     fn summary(&self) -> String {
         let Self { version, attempts, failed, client_errors, .. } = self;
-        let latency = self.p95.map(|p95| format!(", p95 {}", millis(Some(p95)))).unwrap_or_default();
+        let latency = self.p95.map_or_default(|p95| format!(", p95 {}", millis(Some(p95))));
         format!("{version}: {attempts} attempts, {failed} failed, {client_errors} 4xx{latency}")
     }
 }

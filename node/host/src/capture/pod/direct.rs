@@ -45,7 +45,7 @@ pub(super) fn sets() -> String {
 
 /// The start of the chain `direct`. These rules have no verdict, so a full set lets nothing through.
 pub(super) fn counting(rules: &InboundRules) -> String {
-    let ports = set(&rules.uncounted_ports).map(|ports| format!("th dport != {ports}")).unwrap_or_default();
+    let ports = set(&rules.uncounted_ports).map_or_default(|ports| format!("th dport != {ports}"));
     let updates = SETS.map(|CounterSet { name, header, .. }| {
         let key = format!("{header} saddr . meta l4proto . th dport . ct state");
         format!("meta l4proto {{ tcp, udp, sctp }} {ports} ct direction original update @{name} {{ {key} counter }}")

@@ -223,7 +223,7 @@ impl Diagnosis<'_> {
     }
 
     fn cause_of_slow_tcp(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
-        let delay = |traffic| tcp_delay(traffic, since, self.mesh.now).map(|delay| delay.total).unwrap_or_default();
+        let delay = |traffic| tcp_delay(traffic, since, self.mesh.now).map_or_default(|delay| delay.total);
         let received = |node: &str| self.mesh.nodes.get(node)?.tcp.get(health.name);
 
         // A host counts if it has a fair part in what the callers have lost.

@@ -74,7 +74,7 @@ pub(super) fn read_recorded(text: &str) -> impl Iterator<Item = Recorded<'_>> {
         }
 
         let (series, value) = line.rsplit_once(' ')?;
-        let labels = series.split_once('{').map(|(_, labels)| read_labels(labels)).unwrap_or_default();
+        let labels = series.split_once('{').map_or_default(|(_, labels)| read_labels(labels));
         Some(Recorded { family: family?, labels, value: value.parse().ok()? })
     })
 }

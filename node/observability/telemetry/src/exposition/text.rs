@@ -45,7 +45,7 @@ impl Text {
             Kind::Histogram => "histogram",
         };
 
-        let help = help.map(|help| format!("# HELP {name} {help}\n")).unwrap_or_default();
+        let help = help.map_or_default(|help| format!("# HELP {name} {help}\n"));
         format!("{help}# TYPE {name} {kind}\n")
     }
 
@@ -84,7 +84,7 @@ impl SeriesSink for Text {
         for (bucket, count) in buckets.counts.iter().enumerate() {
             let bound = bounds.get(bucket).map_or_else(|| "+Inf".to_owned(), f64::to_string);
             let exemplar = if self.format == MetricsFormat::OpenMetrics { exemplars.get(&bucket) } else { None };
-            let exemplar = exemplar.map(exemplar_text).unwrap_or_default();
+            let exemplar = exemplar.map_or_default(exemplar_text);
 
             total += count;
             self.line(family, "_bucket", &[labels, &[("le", &bound)]].concat(), format_args!("{total}{exemplar}"));

@@ -188,7 +188,7 @@ async fn post_http(
     let response = async {
         let (head, body) = sender.send_request(request.map(|()| Full::new(body))).await?.into_parts();
         check_status(&head)?;
-        Ok(Limited::new(body, MAX_RESPONSE).collect().await.map(Collected::to_bytes).unwrap_or_default())
+        Ok(Limited::new(body, MAX_RESPONSE).collect().await.map_or_default(Collected::to_bytes))
     };
     drive(connection, response).await
 }
@@ -271,7 +271,7 @@ fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
         Duration::from_secs(seconds)
     } else {
         let at = jiff::fmt::rfc2822::parse(text).ok()?.timestamp();
-        SystemTime::from(at).duration_since(now).unwrap_or_default()
+        SystemTime::try_from(at).ok()?.duration_since(now).unwrap_or_default()
     };
     Some(pause.max(MIN_RETRY_AFTER))
 }

@@ -68,7 +68,7 @@ pub(super) fn id<const N: usize>(digits: &str) -> Vec<u8> {
     if digits.len() != 2 * N {
         return Vec::new();
     }
-    u128::from_str_radix(digits, 16).map(|id| id.to_be_bytes()[16 - N..].to_vec()).unwrap_or_default()
+    u128::from_str_radix(digits, 16).map_or_default(|id| id.to_be_bytes()[16 - N..].to_vec())
 }
 
 pub(super) fn text(key: &str, value: &str) -> KeyValue {
@@ -107,14 +107,14 @@ fn to_span(record: &RequestRecord, hop: Hop) -> Span {
     let verb = record.method.as_ref().map_or("TCP", http::Method::as_str);
     let failed = error_type(record).is_some() || is_grpc_error(record);
     let status = failed.then(|| Status {
-        message: record.error.map(ErrorCode::as_str).unwrap_or_default().to_owned(),
+        message: record.error.map_or_default(ErrorCode::as_str).to_owned(),
         code: status::StatusCode::Error.into(),
     });
 
     Span {
         trace_id: hop.context.trace_id().to_bytes().to_vec(),
         span_id: hop.context.span_id().to_bytes().to_vec(),
-        parent_span_id: hop.parent.map(|parent| parent.to_bytes().to_vec()).unwrap_or_default(),
+        parent_span_id: hop.parent.map_or_default(|parent| parent.to_bytes().to_vec()),
         flags: u32::from(hop.context.is_sampled()),
         name: format!("{} {}", cut(verb, MAX_TEXT_BYTES), record.dst),
         kind: kind.into(),
@@ -204,8 +204,8 @@ fn to_record(line: &Line, now: u64) -> LogRecord {
         severity_number: severity.into(),
         severity_text: line.level.as_str().to_owned(),
         body: Some(AnyValue { value: Some(Value::StringValue(line.text.clone())) }),
-        trace_id: line.trace.as_deref().map(id::<16>).unwrap_or_default(),
-        span_id: line.span.as_deref().map(id::<8>).unwrap_or_default(),
+        trace_id: line.trace.as_deref().map_or_default(id::<16>),
+        span_id: line.span.as_deref().map_or_default(id::<8>),
         ..LogRecord::default()
     }
 }

@@ -304,7 +304,7 @@ mod tests {
 
         let mut buffer = [0];
         tokio::select! {
-            never = pools.make_room(&fixture.application) => match never {},
+            never = pools.make_room(&fixture.application) => never,
             read = tokio::time::timeout(Duration::from_secs(10), accepted.read(&mut buffer)) => {
                 assert_eq!(read.expect("the connection is still open").unwrap(), 0);
             }

@@ -3,7 +3,6 @@
 //! Each shard, and each source address, has its own idle connections. A server with a thread for each connection accepts no further
 //! connection while all its threads wait on idle ones.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ impl Http1Pools {
     }
 
     /// Closes idle connections to the application, at growing intervals. Poll it while a new connection awaits its first response.
-    pub(crate) async fn make_room(&self, application: &Application) -> Infallible {
+    pub(crate) async fn make_room(&self, application: &Application) -> ! {
         let mut pause = ACCEPT_TIMEOUT;
         loop {
             tokio::time::sleep(pause).await;

@@ -140,7 +140,7 @@ fn retries(context: &Context, caller: &Caller) -> v1::Load {
     let state = &context.state;
     let report =
         |source| state.downstream_retries.report(&state.discovery.clusters, source, "", std::time::Instant::now);
-    let rate = caller.source.as_ref().map(report).unwrap_or_default();
+    let rate = caller.source.as_ref().map_or_default(report);
     v1::Load { retry_permille: rate.permille, retry_tiers: rate.tiers, ..Default::default() }
 }
 
@@ -178,7 +178,7 @@ fn fields(
 ) -> ResponseHeaderFields<impl Iterator<Item = (&[u8], &[u8])>> {
     ResponseHeaderFields {
         status: head.status.as_u16(),
-        reason: head.reason.clone().map(ReasonPhrase::into_bytes).unwrap_or_default(),
+        reason: head.reason.clone().map_or_default(ReasonPhrase::into_bytes),
         headers: head.headers.iter().map(|field| (field.name(), field.value())),
         no_body,
         content_length: head.content_length,

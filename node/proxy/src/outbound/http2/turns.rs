@@ -3,7 +3,6 @@
 //! A turn is a permit to serve one request beyond the first `TURNS` open streams. Long polls may pile up, because they hold
 //! no data, so they give their turn back. Responses that the client does not read must not pile up, so they keep it.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::Pin;
 use std::time::Duration;
@@ -59,7 +58,7 @@ impl Turns {
 impl Turn<'_> {
     /// Gives the turn back once the request is old enough to be a long poll. Never returns. Poll it while the request waits
     /// for its service, but not while it waits for its client.
-    pub(super) async fn wait_for_service(&mut self) -> Infallible {
+    pub(super) async fn wait_for_service(&mut self) -> ! {
         if let Some(taken) = &mut self.0 {
             taken.long_poll.as_mut().await;
             taken.turns.grow();
