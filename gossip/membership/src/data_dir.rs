@@ -183,6 +183,12 @@ pub fn has_run(data_dir: &Path) -> bool {
     data_dir.join(GENERATION).exists()
 }
 
+/// Whether a process holds the lock of this data directory. Takes a free lock for a moment.
+#[must_use]
+pub fn is_locked(data_dir: &Path) -> bool {
+    File::open(data_dir.join(LOCK)).is_ok_and(|lock| lock.try_lock().is_err() || lock.unlock().is_err())
+}
+
 /// The file with the generation, which only increases.
 #[derive(Debug)]
 pub(super) struct GenerationFile {

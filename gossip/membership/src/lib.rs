@@ -65,7 +65,7 @@ pub use connectivity::{
 };
 pub use control_server::{ChallengeReceiver, HomeFormat, HomeReader};
 pub use counters::{Counts, Heartbeat};
-pub use data_dir::{DataDirError, has_run, hosts_backup, known_addresses, restore_backup};
+pub use data_dir::{DataDirError, has_run, hosts_backup, is_locked, known_addresses, restore_backup};
 pub use documents::{Documents, DocumentsMerged, LostVersion};
 pub use enrollment::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, PodRules, PodRulesSource, Regrant, RenewRequest,

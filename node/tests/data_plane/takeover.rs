@@ -109,13 +109,17 @@ impl Load {
 }
 
 impl Process {
-    /// Starts the next process of the node.
     fn start_successor(&self) -> Self {
+        self.start_next(&["--take-over"])
+    }
+
+    /// Starts the next process of the node.
+    fn start_next(&self, options: &[&str]) -> Self {
         static STARTED: AtomicUsize = AtomicUsize::new(0);
         let log = self.setup.dir.join(format!("successor-{}.log", STARTED.fetch_add(1, Relaxed)));
 
         let mut command = self.setup.node.agent_command(&[]);
-        let agent = starling_launcher::Process::start(command.arg("--take-over"), "the successor", &log).unwrap();
+        let agent = starling_launcher::Process::start(command.args(options), "the successor", &log).unwrap();
         Self { agent, setup: self.setup.clone() }
     }
 
@@ -401,6 +405,26 @@ async fn fourth_retired_process_stops_the_oldest_and_a_stop_ends_all() {
 }
 
 #[tokio::test]
+async fn idle_retired_processes_do_not_displace_one_with_a_stream() {
+    let (orders, _) = backend().await;
+    let mesh = TestMesh::new();
+    let [_server, caller] = pair(&mesh, &orders, SHORT_DRAIN).await;
+    let mut stream = Stream::open(caller.listener("orders")).await;
+
+    let mut processes = vec![caller];
+    for _ in 0..4 {
+        let next = processes.last().unwrap().take_over().await;
+        processes.push(next);
+    }
+
+    for idle in &mut processes[1..4] {
+        assert_eq!(idle.exit().await.code(), Some(0));
+    }
+    eventually("only the first process remains", || processes[4].retired() == [1]).await;
+    stream.assert_works().await;
+}
+
+#[tokio::test]
 async fn stream_ends_after_the_grace() {
     let (orders, _) = backend().await;
     let mesh = TestMesh::new();
@@ -439,6 +463,20 @@ async fn second_agent_without_the_option_leaves_the_first_alone() {
     let second = first.setup.node.agent_command(&[]).output().unwrap();
     assert!(String::from_utf8_lossy(&second.stderr).contains("is in use"), "{second:?}");
     assert!(first.setup.node.json(&["status"]).is_object());
+}
+
+#[tokio::test]
+async fn agent_without_the_option_succeeds_a_killed_one_beside_a_retired_process() {
+    let (orders, _) = backend().await;
+    let mesh = TestMesh::new();
+    let [server, caller] = pair(&mesh, &orders, "").await;
+    let mut stream = Stream::open(caller.listener("orders")).await;
+    server.take_over().await.kill();
+
+    let last = server.start_next(&[]);
+    last.wait_for_log(" ready ").await;
+    stream.assert_works().await;
+    assert_eq!(call(caller.listener("orders"), post("/", "")).await.status, 200);
 }
 
 /// A program that answers each request after it has called `orders` through this listener.

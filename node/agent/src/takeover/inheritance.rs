@@ -50,7 +50,8 @@ pub(super) struct Predecessor {
 impl Inheritance {
     /// Lets a later process take over from this one. A process may call it for only one node.
     ///
-    /// With `takes_over`, it also greets the earlier processes, which does not affect them.
+    /// With `takes_over`, it also greets the earlier processes, which does not affect them. It does so in any case if all
+    /// of them have released the node: their successor has died, and they hold the ports that this process needs.
     pub async fn open(data_dir: &Path, takes_over: bool) -> Self {
         // A start that fails must not create the directory.
         if !data_dir.exists() {
@@ -61,7 +62,7 @@ impl Inheritance {
         FdStore::keep_copies();
 
         let mut inheritance = Self { socket: Some(socket), ..Self::default() };
-        if takes_over {
+        if takes_over || (!earlier.is_empty() && !starling_membership::is_locked(data_dir)) {
             for (number, channel) in earlier {
                 inheritance.greet(number, channel).await;
             }

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_admin::RetiredReport;
+use starling_connection::drain::STRAGGLER_TIME;
 use starling_host::task::spawn;
 use starling_proto::mesh::v1::{TakeoverDocuments, TakeoverRefusedPeers, TakeoverStep, TakeoverStop, TakeoverWelcome};
 use starling_proxy::inbound::{HealthState, LocalEndpoint, Readiness};
+use tokio::time::Instant;
 
 use super::channel::{Channel, Kind};
 use super::inheritance::{Predecessor, ask};
@@ -115,10 +117,6 @@ impl Takeover {
                 continue;
             }
 
-            if self.state.retired.borrow().len() >= MAX_RETIRED {
-                tracing::warn!("more than {MAX_RETIRED} earlier processes run: the oldest cuts its open calls");
-                send_order(&predecessor.channel, Order::Close).await;
-            }
             self.set_open_calls(&predecessor, Some(0));
             spawn(Arc::clone(self).support(predecessor));
         }
@@ -133,6 +131,8 @@ impl Takeover {
         let mut retired = pin!(drain.retired());
         let mut ticks = crate::ticks::every(REPORT_INTERVAL);
         let mut missed_reports = 0;
+        let idle_ones_end = Instant::now() + STRAGGLER_TIME + 2 * REPORT_INTERVAL;
+        let mut is_closing = false;
 
         loop {
             tokio::select! {
@@ -140,6 +140,11 @@ impl Takeover {
                     Ok((Kind::OpenCalls(open_calls), _)) => {
                         missed_reports = 0;
                         self.set_open_calls(&predecessor, Some(open_calls));
+                        if !is_closing && self.is_surplus(&predecessor, Instant::now() >= idle_ones_end) {
+                            is_closing = true;
+                            tracing::warn!("more than {MAX_RETIRED} earlier processes run: the oldest cuts its open calls");
+                            send_order(channel, Order::Close).await;
+                        }
                     }
                     Ok((Kind::Tunnels(_), parcels)) => {
                         for parcel in parcels {
@@ -164,6 +169,14 @@ impl Takeover {
             }
         }
         self.set_open_calls(&predecessor, None);
+    }
+
+    /// Whether [`MAX_RETIRED`] later processes are retired too. Those without calls usually end by themselves within seconds,
+    /// so they count only with `counts_idle`.
+    fn is_surplus(&self, predecessor: &Predecessor, counts_idle: bool) -> bool {
+        let retired = self.state.retired.borrow();
+        let later = retired.iter().filter(|(number, _)| **number > predecessor.number);
+        later.filter(|(_, report)| counts_idle || report.open_calls > 0).count() >= MAX_RETIRED
     }
 
     /// Forwards the signed documents and the members without a valid certificate.
