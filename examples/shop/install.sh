@@ -14,7 +14,8 @@ if [ ! -e "$place/complete" ]; then
   python3 -m venv --clear "$place/python" >&2
   "$place/python/bin/pip" install --quiet --disable-pip-version-check --requirement requirements.txt >&2
   cp package.json package-lock.json "$place"
-  npm ci --prefix "$place" --ignore-scripts --no-audit --no-fund --loglevel error >&2
+  # npm would leave its compile cache in the temporary directory.
+  NODE_DISABLE_COMPILE_CACHE=1 npm ci --prefix "$place" --ignore-scripts --no-audit --no-fund --loglevel error >&2
   touch "$place/complete"
 fi
 echo "$place"
