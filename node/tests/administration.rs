@@ -95,6 +95,12 @@ fn file_with_an_older_version_than_that_of_the_mesh_is_refused() {
 }
 
 #[test]
+fn refused_file_from_before_a_recovery_changes_nothing() {
+    let sign = Sign(Box::new(only(None, Alice)));
+    check(&[(0, sign), (0, Step::Default("deny")), (0, Step::Recover), (0, ApplyFile)]);
+}
+
+#[test]
 fn revocation_of_a_stolen_key_stays_if_another_command_publishes_the_removal() {
     let remove = Sign(Box::new(Remove { target: Bob, namespace: None, stolen: true }));
     check(&[(0, Revoke { by: Bob, host: 2 }), (0, remove), (0, Revoke { by: Owner, host: 2 })]);

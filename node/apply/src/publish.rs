@@ -16,6 +16,7 @@ const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of all documents of a mesh, in bytes. Every node keeps them in memory.
 const MAX_MESH_DOCUMENTS: usize = 64 << 20;
+const OTHER_MESH: &str = "the mesh has another Mesh document, which does not follow the one of this command";
 
 /// Why documents are not in effect.
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +75,7 @@ pub async fn publish(
 ) -> Result<DocumentsReport, PublishError> {
     // A new Mesh document can invalidate documents that others replace. Send the replacements first, where allowed.
     if present.mesh().map(|mesh| mesh.document.hash()) != store.mesh().map(|mesh| mesh.document.hash()) {
+        check_mesh_can_apply(&present, store)?;
         let refused: Vec<_> =
             present.merge(signed.to_vec(), clock::now_secs()).refused.into_iter().map(|(name, _)| name).collect();
 
@@ -104,15 +106,28 @@ pub async fn send(client: &Client, text: String) -> Result<DocumentsReport, Clie
     Ok(report)
 }
 
+/// Whether `present` has the `Mesh` document of `expected`, or a version that follows it.
+fn has_mesh_of(present: &Store, expected: &Store) -> bool {
+    let Some(mesh) = expected.mesh().map(|mesh| mesh.document.hash()) else { return true };
+    present.mesh_documents().any(|document| document.hash() == mesh || document.has_seen(mesh))
+}
+
+/// Refuses a `Mesh` document that the mesh would discard. The other documents would take effect although the command fails.
+fn check_mesh_can_apply(present: &Store, store: &Store) -> Result<(), Refusal> {
+    let mut after = present.clone();
+    after.merge(store.mesh_documents().cloned().collect::<Vec<_>>(), clock::now_secs());
+    if present.mesh().is_none() || has_mesh_of(&after, store) {
+        return Ok(());
+    }
+    let hint = "nothing was changed; if the documents were signed before a recovery, sign them again";
+    Err(Refusal::new(RefusalKind::Failed, OTHER_MESH, hint))
+}
+
 /// Checks that each signed document, or a later version that builds on it, is in effect in `present`.
 fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Result<(), Refusal> {
     let hint = "see `starling get` and `starling check`, then run the command again";
-    if let Some(mesh) = expected.mesh().map(|mesh| mesh.document.hash()) {
-        let is_known = |document: &Document| document.hash() == mesh || document.has_seen(mesh);
-        if !present.mesh_documents().any(is_known) {
-            let message = "the mesh has another Mesh document, which does not follow the one of this command";
-            return Err(Refusal::new(RefusalKind::Failed, message, hint));
-        }
+    if !has_mesh_of(present, expected) {
+        return Err(Refusal::new(RefusalKind::Failed, OTHER_MESH, hint));
     }
 
     for document in signed.iter().filter(|document| document.name().kind != MESH_KIND) {
