@@ -258,9 +258,7 @@ impl Testbed {
         let (copies, originals): (Vec<_>, Vec<_>) =
             programs.seen.iter().partition(|(_, head)| head.headers.contains_key("starling-mirrored"));
         let (gets, received) = (&expect["backend_gets"], originals.last().map(|(_, head)| head));
-        for (wanted, headers) in
-            [(expect, &headers), (gets, &received.map(|head| head.headers.clone()).unwrap_or_default())]
-        {
+        for (wanted, headers) in [(expect, &headers), (gets, &received.map_or_default(|head| head.headers.clone()))] {
             pairs(&wanted["headers"])
                 .for_each(|(name, value)| compare(name, Some(value.to_owned()), field(headers, name)));
             list(&wanted["absent"])
@@ -277,7 +275,7 @@ impl Testbed {
             let host = received.and_then(|head| field(&head.headers, "host"));
             compare("the host", text(&gets["host"]).or(host.clone()), host);
         }
-        let location: Uri = field(&headers, "location").map(|location| location.parse().unwrap()).unwrap_or_default();
+        let location: Uri = field(&headers, "location").map_or_default(|location| location.parse().unwrap());
         let port = location.port_u16().map(|port| port.to_string());
         let parts = [
             ("scheme", location.scheme_str()),
