@@ -114,9 +114,13 @@ fn has_mesh_of(present: &Store, expected: &Store) -> bool {
 
 /// Refuses a `Mesh` document that the mesh would discard. The other documents would take effect although the command fails.
 fn check_mesh_can_apply(present: &Store, store: &Store) -> Result<(), Refusal> {
+    if present.mesh().is_none() {
+        return Ok(());
+    }
+
     let mut after = present.clone();
     after.merge(store.mesh_documents().cloned().collect::<Vec<_>>(), clock::now_secs());
-    if present.mesh().is_none() || has_mesh_of(&after, store) {
+    if has_mesh_of(&after, store) {
         return Ok(());
     }
     let hint = "nothing was changed; if the documents were signed before a recovery, sign them again";
