@@ -9,7 +9,7 @@ from kit import HERE
 from pair import Service
 from processes import accepts, run as finish, until
 
-PROGRAMS = ["node:nodejs", "npm:npm"]
+PROGRAMS = []
 LIMIT_S = 100
 PROTO = HERE / "clients/test.proto"
 
