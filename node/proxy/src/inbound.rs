@@ -37,7 +37,7 @@ pub use local_endpoint::{LocalEndpoint, Readiness, Tunnels};
 pub use local_services::{EndpointChange, LocalServices};
 pub(crate) use request::send_error;
 pub(crate) use request_body::append_body;
-pub(crate) use server::{recheck_permits, serve, wait_for_head};
+pub(crate) use server::{recheck_permits, serve, stopping, wait_for_head};
 pub use start_gate::StartGate;
 pub use state::InboundState;
 pub(crate) use tunnel::{claim, unknown_tunnel};

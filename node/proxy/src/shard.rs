@@ -31,8 +31,8 @@ use crate::{inbound, outbound};
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for the last responses to reach peers. Each shard measures it, since its thread may get the CPU late.
 const FLUSH_TIME: Duration = Duration::from_millis(50);
-/// Maximum further time until peers have received the refusals of held-back requests. Without a refusal, a peer cannot retry
-/// a POST.
+/// Maximum further time until peers have received the refusals of held-back requests. Unlike the close of a connection, a refusal
+/// is retransmitted, and all releases understand it.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time to tell peers that this node ends, before its connections close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -202,16 +202,20 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Shard, 
 
     let _ = ready.send(Ok(Shard { pool, runtime: Handle::current(), exporter: Exporter(outbound) }));
 
+    let flushed = async {
+        stop.cancelled().await;
+        tokio::time::sleep(FLUSH_TIME).await;
+        inbound.held_back.close();
+        let _ = tokio::time::timeout(REFUSAL_TIMEOUT, inbound.held_back.wait()).await;
+    };
+    // A handshake that ends during the flush is still served, so that the requests on its connection are refused.
     tokio::select! {
         () = serve_peers(&inbound, &mut peers, &dialer, &events.on_connection) => {}
-        () = stop.cancelled() => {
-            tokio::time::sleep(FLUSH_TIME).await;
-            inbound.held_back.close();
-            let _ = tokio::time::timeout(REFUSAL_TIMEOUT, inbound.held_back.wait()).await;
-        }
+        () = flushed => {}
     }
 
     // Tell peers that this node stops, so that they send no further requests on connections that no longer respond.
+    inbound.close_connections();
     dialer.close(ErrorCode::Draining, "this node stops");
     peers.close(ErrorCode::Draining, "this node stops");
     let closed = async { tokio::join!(dialer.wait_idle(), peers.wait_idle()) };

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use http::Response;
 use http_body_util::BodyExt;
 use starling_gossip::State;
+use starling_proto::ErrorCode;
+use starling_proto::error_code::Processed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -19,6 +21,9 @@ use super::frames::{END_HEADERS, END_STREAM, frame};
 use super::http2::{read, request};
 use super::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, wait_for};
 use super::peers::{dial, header, send_stream};
+use super::tcp::LONG_GRACE;
+
+const SHORT_DRAIN: &str = "[defaults]\ndrain_timeout = \"200ms\"\n";
 
 /// Four clients of `orders` whose requests must all succeed. Each returns its number of requests.
 fn callers(listener: SocketAddr, stopped: &Arc<AtomicBool>) -> JoinSet<usize> {
@@ -268,6 +273,60 @@ async fn requests_wait_for_the_only_node_of_a_service_while_it_restarts() {
     eventually("the next process serves", || backend.requests().len() > served + 50).await;
     stopped.store(true, Ordering::Relaxed);
     callers.join_all().await;
+}
+
+/// A one-way partition keeps a POST in flight until its node has closed the connection.
+async fn check_post_that_crosses_the_close(carrier: &'static str) {
+    let backend = Backend::fixed("ok").await;
+    let mesh = TestMesh::new();
+    let orders = mesh.node("orders-1").in_zone("b").offers("orders", backend.address).start();
+    let web = mesh.node("web-1").in_zone("a").with_listener("orders").with(LONG_GRACE).carrier(carrier).start();
+    web.wait_for_endpoints("orders", 1).await;
+    assert_eq!(web.call_when_connected(post("/", "first")).await.status, 200);
+
+    mesh.signed(&web, "chaos partition zone=a zone=b --one-way --for 5m --force --detach").await.succeeds();
+    eventually("the partition begins", || web.metric("starling_fault_hits_total", &[]) > 0).await;
+    let crossing = tokio::spawn(web.call(post("/", "second")));
+    eventually("the POST is sent", || web.endpoints("orders")[0].load > 0).await;
+
+    let setup = orders.setup().clone();
+    assert_eq!(wait_for("the stop", orders.stop()).await, Ok(()));
+    let _orders = TestMesh::restart(&setup);
+    mesh.signed(&web, "chaos stop partition").await.succeeds();
+
+    let response = wait_for("the response", crossing).await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(backend.requests().len(), 2);
+}
+
+#[tokio::test]
+async fn post_that_crosses_the_close_of_a_quic_connection_runs_once_at_the_next_process() {
+    check_post_that_crosses_the_close("quic").await;
+}
+
+#[tokio::test]
+async fn post_that_crosses_the_close_of_a_tcp_connection_runs_once_at_the_next_process() {
+    check_post_that_crosses_the_close("tcp").await;
+}
+
+#[tokio::test]
+async fn stopping_node_reports_only_the_streams_that_it_has_not_admitted_as_unprocessed() {
+    let (backend, _release, held) = holding_backend().await;
+    let mesh = TestMesh::new();
+    let orders = mesh.node("orders-1").offers("orders", backend.address).with(SHORT_DRAIN).start();
+    let (_dialer, connection) = dial(&mesh.tls("web-1", &["web"]), orders.quic()).await;
+    let connection = connection.unwrap();
+
+    let (mut send, mut running) = connection.open().await.unwrap();
+    send.send_head(&header("ns/default/svc/web", "ns/default/svc/orders")).await.unwrap();
+    eventually("the request is held", || held.load(Ordering::Relaxed) == 1).await;
+    let (_send, mut late) = connection.open().await.unwrap();
+    assert!(orders.stop().await.is_err());
+
+    let running = wait_for("the close", running.read_raw(1)).await.unwrap_err();
+    assert_eq!(running.processed(), Processed::Maybe, "{running}");
+    let late = wait_for("the close", late.read_raw(1)).await.unwrap_err();
+    assert_eq!(late.code(), ErrorCode::Draining, "{late}");
 }
 
 #[tokio::test]

@@ -29,6 +29,18 @@ def released_middle_tier_restarts(violation):
     return WEB_HOST in restarted_hosts(violation.period) & downgraded_hosts(violation.period.models[:1])
 
 
+def request_crosses_close_of_release(violation):
+    if not is_failed_call(violation) or "closed by the peer: this node stops" not in violation.call.error:
+        return False
+
+    call = violation.call
+    period = violation.period
+    servers = {WEB_HOST} if call.service == "web" else set(ORDERS_HOSTS)
+    has_released_server = bool(servers & restarted_hosts(period) & downgraded_hosts(period.models[:1]))
+    has_released_caller = call.host in downgraded_hosts(period.models) and "first unprocessed stream" in call.error
+    return call.kind == "post" and (has_released_server or has_released_caller)
+
+
 def long_request_outlasts_drain(violation):
     call = violation.call
     if not is_failed_call(violation) or call.kind not in ("poll", "pause"):
@@ -115,6 +127,7 @@ KNOWN_PROBLEMS = {
 # By their rows in docs/guides/upgrade.md. Each needs a host that runs the latest release, or has run it.
 FAULTS_OF_RELEASES = {
     "Restart of a service that calls another one": released_middle_tier_restarts,
+    "Requests that cross the end of a stop": request_crosses_close_of_release,
     "Reused host names": release_meets_reused_name,
     "Outages and restarts across a link": link_has_released_node,
 }

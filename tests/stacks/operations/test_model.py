@@ -156,6 +156,16 @@ def test_downgraded_caller_never_calls_a_demoted_version():
     assert [verdict(call, period) for call in (SERVED, FAILED, replace(FAILED, host="b"))] == ["withheld", None, "available"]
 
 
+def test_post_that_crosses_a_close_may_fail_only_at_a_downgraded_caller():
+    error = "502 connection lost: closed by the peer: this node stops (first unprocessed stream: 9)"
+    crossing = replace(FAILED, service="web", kind="post", error=error)
+    (before,) = after(ChangeRelease("a")).models
+    period = Period.of_step(0, before, [ChangeRelease("b")])
+
+    assert verdict(crossing, period) == "Requests that cross the end of a stop"
+    assert verdict(replace(crossing, host="e"), period) == "available"
+
+
 def test_weights_that_are_set_by_hand_ban_a_version_until_they_are_finished():
     ban = SetWeights("a", "2", "1", 100)
     histories = [(PROMOTE, ban), (PROMOTE, ban, Finish("a", "2")), (ChangeRelease("a"), PROMOTE)]

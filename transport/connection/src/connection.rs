@@ -19,6 +19,7 @@ use starling_proto::hop_header::HeaderCompression;
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use tokio::sync::Notify;
 
+use crate::admitted_streams::AdmittedStreams;
 use crate::congestion::Congestion;
 use crate::datagrams::{DatagramRecv, DatagramRouter, DatagramSend};
 use crate::limits::MIN_IDLE_TIMEOUT;
@@ -67,6 +68,7 @@ impl Connection {
             watched: AtomicBool::new(false),
             outstanding: AtomicUsize::new(0),
             streams: AtomicUsize::new(0),
+            admitted: AdmittedStreams::default(),
             silent: AtomicBool::new(false),
             outage_changed: Notify::new(),
             outage: Mutex::default(),
@@ -248,6 +250,16 @@ impl Connection {
     /// Closes the connection and all its streams immediately.
     pub fn close(&self, code: ErrorCode, reason: &str) {
         self.0.close(code, reason);
+    }
+
+    /// Like [`Self::close`], for a node that stops. The peer treats its streams after the last [admitted](RecvHalf::admit) one as
+    /// refused, and repeats their requests. So all streams of this connection must be admitted before they are processed.
+    pub fn close_and_refuse_unadmitted(&self) {
+        self.close(ErrorCode::Draining, &self.0.admitted.close());
+    }
+
+    pub(crate) fn admitted_streams(&self) -> &AdmittedStreams {
+        &self.0.admitted
     }
 
     /// Waits until the connection is closed.
@@ -530,6 +542,7 @@ pub(crate) struct ConnectionInner {
     outstanding: AtomicUsize,
     /// Streams whose receiving half exists.
     streams: AtomicUsize,
+    admitted: AdmittedStreams,
     silent: AtomicBool,
     outage_changed: Notify,
     outage: Mutex<OutageState>,

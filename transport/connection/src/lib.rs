@@ -13,6 +13,7 @@
 //! Each worker thread has a runtime of its own. Everything except [`Tls`] and [`Port`] belongs to one thread.
 
 mod admission;
+mod admitted_streams;
 mod alpn;
 mod backlog;
 mod bulk_meter;

@@ -306,6 +306,15 @@ pub(crate) enum RecvStream {
 }
 
 impl RecvStream {
+    /// The position of the stream among those of its kind on the connection. `None` if it may have moved to another connection.
+    pub(crate) fn index(&self) -> Option<u64> {
+        match self {
+            Self::Quic(stream, _) => Some(stream.id().index()),
+            Self::Tcp(stream) => Some(stream.index()),
+            Self::Wrapped(_) => None,
+        }
+    }
+
     /// The next bytes; `None` at the end.
     pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
         match self {

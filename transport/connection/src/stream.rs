@@ -18,7 +18,7 @@ use starling_proto::mesh::v1;
 
 use crate::raw_connection::{RecvStream, RecvWrapper, SendStream, SendWrapper};
 use crate::stream_decoder::{Decoder, Frame, MalformedStream};
-use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
+use crate::{Connection, DatagramRecv, DatagramSend, StreamError, admitted_streams};
 
 /// Room for dozens of header messages. The buffer is reused once the peers have acknowledged everything in it.
 const ENCODE_BUFFER_LEN: usize = 16 * 1024;
@@ -338,6 +338,13 @@ impl RecvHalf {
         outer
     }
 
+    /// Declares that this stream of the peer may be processed from now on. Call it before the stream becomes [movable](crate::Moves).
+    /// Returns false if the peer has been [told](Connection::close_and_refuse_unadmitted) that no further stream is processed.
+    #[must_use]
+    pub fn admit(&self) -> bool {
+        self.stream.index().is_some_and(|index| self.connection.admitted_streams().admit(index))
+    }
+
     /// Declares that the stream carries a connection. Unlike a request, it is not [abandoned](SendHalf::is_abandoned) if it
     /// is closed during an outage.
     pub const fn mark_as_tunnel(&mut self) {
@@ -447,6 +454,7 @@ impl RecvHalf {
             }
             Err(error) => {
                 self.closed = true;
+                let error = if self.is_unprocessed(&error) { StreamError::Reset(ErrorCode::Draining) } else { error };
                 match error {
                     StreamError::Reset(ErrorCode::Draining) => self.connection.on_draining(),
                     StreamError::Reset(_) => self.connection.on_reset(),
@@ -455,6 +463,13 @@ impl RecvHalf {
                 Err(error)
             }
         })
+    }
+
+    /// Whether the error is a close by which the peer has refused this stream.
+    #[cold]
+    fn is_unprocessed(&self, error: &StreamError) -> bool {
+        let StreamError::ConnectionLost(close) = error else { return false };
+        self.received == 0 && self.stream.index().is_some_and(|index| admitted_streams::is_unprocessed(close, index))
     }
 }
 

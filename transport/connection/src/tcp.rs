@@ -259,6 +259,10 @@ pub(crate) struct RecvStream {
 }
 
 impl RecvStream {
+    pub(crate) const fn index(&self) -> u64 {
+        self.id.index()
+    }
+
     pub(crate) fn poll_read(&self, cx: &Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
         self.connection.with(|mux| mux.poll_read(cx, self.id))
     }

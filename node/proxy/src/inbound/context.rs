@@ -14,7 +14,7 @@ use foldhash::fast::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use starling_connection::{RecvHalf, SendHalf};
+use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_identity::PeerIdentity;
 use starling_proto::{ServiceName, ServiceNameError};
 use tokio_util::task::TaskTracker;
@@ -42,6 +42,8 @@ pub(crate) struct Context {
     pub(crate) stream_tasks: StreamTaskPool,
     /// Requests that wait while the node closes. Each is tracked until it is admitted, or its peer has received the refusal.
     pub(crate) held_back: TaskTracker,
+    /// The connections whose streams this shard serves, by their ID.
+    pub(super) connections: Mutex<HashMap<usize, Connection>>,
     rng: Mutex<SmallRng>,
 }
 
@@ -55,6 +57,7 @@ impl Context {
             service_names: NameCache::default(),
             stream_tasks: StreamTaskPool::default(),
             held_back: TaskTracker::new(),
+            connections: Mutex::default(),
             rng: Mutex::new(SmallRng::from_rng(&mut rand::rng())),
         }
     }
@@ -62,6 +65,11 @@ impl Context {
     /// A fast random number generator. Not for secrets.
     pub(crate) fn rng(&self) -> MutexGuard<'_, SmallRng> {
         self.rng.lock()
+    }
+
+    /// Closes the connections of all callers, and lets them repeat the requests that cross the close.
+    pub(crate) fn close_connections(&self) {
+        self.connections.lock().values().for_each(Connection::close_and_refuse_unadmitted);
     }
 
     /// Closes idle connections and ends idle tasks. Call it every few seconds.

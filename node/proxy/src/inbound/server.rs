@@ -43,12 +43,14 @@ pub(crate) async fn serve(context: Arc<Context>, connection: Connection) {
         announce_retirement(&caller).await
     }));
 
+    context.connections.lock().insert(connection.id(), connection.clone());
     while let Some((send, recv)) = connection.accept().await {
         let peer = Arc::clone(connection.peer());
         if let Err(stream) = context.stream_tasks.assign(IncomingStream { peer, send, recv }) {
             tokio::spawn(serve_streams(Arc::clone(&context), stream));
         }
     }
+    context.connections.lock().remove(&connection.id());
 }
 
 /// Ends streams that are not allowed any more, each time the certificate of this node, a policy, a hold or a strict
@@ -115,11 +117,14 @@ async fn serve_stream(
         Err(code) => return reject_without_head(context, send, recv, code),
     };
     if head.takes_over && head.protocol() == v1::Protocol::Http {
-        return out_of_line(|| context.state.body_moves.take_over(&head, send, recv)).await;
+        if recv.admit() {
+            out_of_line(|| context.state.body_moves.take_over(&head, send, recv)).await;
+        }
+        return;
     }
 
     let (AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold, claimed) =
-        match admit_stream(context, slot, recv.connection(), &mut head, &mut send).await {
+        match admit_stream(context, slot, &recv, &mut head, &mut send).await {
             Ok(admitted) => admitted,
             Err(refusal) => return out_of_line(|| refuse(context, refusal, &head, send, recv)).await,
         };
@@ -198,10 +203,11 @@ struct Refusal {
 async fn admit_stream(
     context: &Context,
     slot: &Slot,
-    connection: &Connection,
+    recv: &RecvHalf,
     head: &mut Head<v1::StreamHeader>,
     send: &mut SendHalf,
 ) -> Result<(AdmittedRequest, DrainHold, Option<Box<Waiting>>), Refusal> {
+    let connection = recv.connection();
     let peer = connection.peer();
     let state = &context.state;
     // Calls within the host count as the outside until then, which spares each stream a comparison of names.
@@ -210,6 +216,9 @@ async fn admit_stream(
     } else {
         state.outside_drain.hold()
     };
+    if !recv.admit() {
+        return Err(Refusal { failure: stopping(), held_back: None });
+    }
 
     let claimed = if head.resumes == 0 {
         None
@@ -309,7 +318,12 @@ async fn hold_back(context: &Context, peer: &PeerIdentity) -> Result<DrainHold, 
 
     let held_back = Some(context.held_back.token());
     drain.ended_or_retired().await;
-    Err(Refusal { failure: Failure::new(ErrorCode::Draining, "this node stops"), held_back })
+    Err(Refusal { failure: stopping(), held_back })
+}
+
+/// The failure that sends a caller to the next process, or to another node.
+pub(crate) fn stopping() -> Failure {
+    Failure::new(ErrorCode::Draining, "this node stops")
 }
 
 /// A request that may be served.

@@ -14,7 +14,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, HeaderList, LinkState, ServiceName};
 use starling_telemetry::{InheritedContext, TraceContext};
 
-use crate::inbound::{claim, send_error, wait_for_head};
+use crate::inbound::{claim, send_error, stopping, wait_for_head};
 use crate::links::{CALLER_KEY, Link, SILENCE_TIMEOUT, SessionCall, Terms};
 use crate::outbound::caller::ForeignCall;
 use crate::outbound::{Caller, Context, Destination};
@@ -86,7 +86,7 @@ async fn admit_and_serve(
         tracing::debug!(link = %link.terms.borrow().own.name, %failure, "a call of a linked mesh is refused");
     };
     if state.outside_drain.is_closing() {
-        return Err(tunnel::stopping()).inspect_err(refuse);
+        return Err(stopping()).inspect_err(refuse);
     }
 
     // The terms are applied to the head that opened the tunnel, whatever the other mesh sends now.

@@ -42,7 +42,7 @@ impl StreamId {
     }
 
     /// Index among the streams of its kind.
-    pub(super) const fn index(self) -> u64 {
+    pub(crate) const fn index(self) -> u64 {
         self.0 >> 2
     }
 }

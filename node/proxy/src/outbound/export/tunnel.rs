@@ -6,10 +6,9 @@ use bytes::Bytes;
 use rand::Rng;
 use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_http::Failure;
-use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 
-use crate::inbound::unknown_tunnel;
+use crate::inbound::{stopping, unknown_tunnel};
 use crate::links::{Link, SILENCE_TIMEOUT};
 use crate::outbound::Context;
 use crate::outbound::detect::guard::Guard;
@@ -103,11 +102,6 @@ pub(super) async fn resume(
         None => wait_until_received(context, link_end, send).await,
     }
     Ok(())
-}
-
-/// The failure that sends the other gateway to the next process, or to another gateway.
-pub(super) fn stopping() -> Failure {
-    Failure::new(ErrorCode::Draining, "this node stops")
 }
 
 fn park(context: &Context, paused: &Paused, mut end: Box<v1::ServerEnd>, onward: v1::ClientEnd) {
