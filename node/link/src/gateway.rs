@@ -209,6 +209,10 @@ impl Gateway {
 
     /// Closes all connections. Call it after the drain, while the shards still run.
     pub async fn close(&self) {
+        for link in self.shared.links.borrow().values() {
+            link.link.sessions.borrow().iter().for_each(|session| session.close_and_refuse_unadmitted());
+        }
+
         self.stop.cancel();
         self.workers.close();
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.workers.wait()).await;

@@ -6,6 +6,7 @@ mod chaos;
 mod faulty_peer;
 mod operation;
 mod outages;
+mod relay;
 mod restarts;
 mod routes;
 mod site;

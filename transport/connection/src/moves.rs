@@ -293,6 +293,10 @@ impl MovableRecv {
 }
 
 impl RecvWrapper for MovableRecv {
+    fn first(&self) -> &RecvStream {
+        self.first.stream()
+    }
+
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
         self.poll_successor(cx);
 

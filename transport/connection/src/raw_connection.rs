@@ -92,6 +92,8 @@ impl RawConnection {
 
     pub(crate) fn close(&self, code: u32, reason: &str) {
         match self {
+            // quinn would replace the peer's reason, which streams may not have read yet.
+            Self::Quic(quic) if quic.close_reason().is_some() => {}
             Self::Quic(quic) => quic.close(VarInt::from_u32(code), reason.as_bytes()),
             Self::Tcp(tcp) => tcp.close(code, reason),
         }
@@ -195,6 +197,8 @@ pub(crate) trait SendWrapper: Debug + Send + Sync {
 
 /// Receives from other streams, in place of a [`RecvStream`].
 pub(crate) trait RecvWrapper: Debug + Send + Sync {
+    /// The stream on which it began.
+    fn first(&self) -> &RecvStream;
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>>;
     fn stop(&mut self, number: u32);
 }
@@ -306,12 +310,12 @@ pub(crate) enum RecvStream {
 }
 
 impl RecvStream {
-    /// The position of the stream among those of its kind on the connection. `None` if it may have moved to another connection.
-    pub(crate) fn index(&self) -> Option<u64> {
+    /// The position of the stream among those of its kind, on the connection where it began.
+    pub(crate) fn index(&self) -> u64 {
         match self {
-            Self::Quic(stream, _) => Some(stream.id().index()),
-            Self::Tcp(stream) => Some(stream.index()),
-            Self::Wrapped(_) => None,
+            Self::Quic(stream, _) => stream.id().index(),
+            Self::Tcp(stream) => stream.index(),
+            Self::Wrapped(stream) => stream.first().index(),
         }
     }
 

@@ -338,11 +338,11 @@ impl RecvHalf {
         outer
     }
 
-    /// Declares that this stream of the peer may be processed from now on. Call it before the stream becomes [movable](crate::Moves).
+    /// Declares that this stream of the peer may be processed from now on.
     /// Returns false if the peer has been [told](Connection::close_and_refuse_unadmitted) that no further stream is processed.
     #[must_use]
     pub fn admit(&self) -> bool {
-        self.stream.index().is_some_and(|index| self.connection.admitted_streams().admit(index))
+        self.connection.admitted_streams().admit(self.stream.index())
     }
 
     /// Declares that the stream carries a connection. Unlike a request, it is not [abandoned](SendHalf::is_abandoned) if it
@@ -436,6 +436,10 @@ impl RecvHalf {
         }
     }
 
+    pub(crate) const fn stream(&self) -> &RecvStream {
+        &self.stream
+    }
+
     pub(crate) const fn stream_mut(&mut self) -> &mut RecvStream {
         &mut self.stream
     }
@@ -465,11 +469,17 @@ impl RecvHalf {
         })
     }
 
-    /// Whether the error is a close by which the peer has refused this stream.
+    /// Whether the peer has refused this stream by closing its connection.
     #[cold]
     fn is_unprocessed(&self, error: &StreamError) -> bool {
-        let StreamError::ConnectionLost(close) = error else { return false };
-        self.received == 0 && self.stream.index().is_some_and(|index| admitted_streams::is_unprocessed(close, index))
+        if self.received > 0 || !matches!(error, StreamError::ConnectionLost(_)) {
+            return false;
+        }
+
+        // The error of a moved stream may be that of another connection, whose streams have other indexes.
+        self.connection
+            .close_reason()
+            .is_some_and(|close| admitted_streams::is_unprocessed(&close, self.stream.index()))
     }
 }
 

@@ -122,6 +122,12 @@ impl Session {
         bulk.or_else(|| Some(self.moves.adopt(self.connection.open().now_or_never()?.ok()?)))
     }
 
+    /// Closes its connections because this node stops. The peer repeats the calls that cross the close.
+    pub fn close_and_refuse_unadmitted(&self) {
+        // The bulk connections come first, because they end with the session.
+        self.bulk.all().iter().chain([&self.connection]).for_each(Connection::close_and_refuse_unadmitted);
+    }
+
     /// Counts a call of either mesh until the result is dropped.
     pub fn begin_call(self: &Arc<Self>) -> SessionCall {
         self.calls.fetch_add(1, Relaxed);

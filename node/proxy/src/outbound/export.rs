@@ -53,7 +53,7 @@ struct Admitted {
 async fn serve(context: Arc<Context>, link: Arc<Link>, call: SessionCall, mut send: SendHalf, mut recv: RecvHalf) {
     let outstanding = recv.connection().begin_call();
     let Ok(head) = wait_for_head(&context.state, &mut recv).await else { return };
-    if send.is_abandoned() {
+    if send.is_abandoned() || !recv.admit() {
         return;
     }
     if head.takes_over {

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::chaos::{cut, wait_until_lost};
-use super::site::{IMPORT, linked};
+use super::relay::Relay;
+use super::site::{EXPORTS, IMPORT, IMPORTS, Site, linked};
 use crate::data_plane::backend::{Backend, holding_backend, status_backend};
 use crate::data_plane::client::{expect, expect_reset, get, post, send_bytes, with_headers};
 use crate::data_plane::nodes::{TestMesh, eventually, wait_for};
@@ -45,6 +46,34 @@ async fn request_waits_for_the_only_gateway_while_its_agent_is_stopped() {
         TestMesh::restart(&setup)
     };
     assert_eq!(tokio::join!(east.call(post("/", "order")), restart).0.status, 200);
+    assert_eq!(served.load(Relaxed), 1);
+}
+
+#[tokio::test]
+async fn post_that_crosses_the_close_of_a_stopping_gateway_runs_once_at_its_next_process() {
+    const BODY_SIZE: usize = 2_000;
+    let (backend, served) = status_backend(200).await;
+    let mut west = Site::new(1, |host| host.offers("orders", backend.address)).await;
+    let east = Site::calling(1).await;
+    let relay = Relay::start(west.link_address(0)).await;
+    west.link("east", &east, EXPORTS).await;
+    east.link("west", &west, &format!("{IMPORTS}, dial: ['{}']", relay.socket.local_addr().unwrap())).await;
+    east.host.wait_for_endpoints(IMPORT, 1).await;
+
+    let restart = async {
+        eventually("the POST is sent", || relay.dropped_bytes.load(Relaxed) > BODY_SIZE).await;
+        let gateway = west.gateways.remove(0);
+        let setup = gateway.setup().clone();
+        gateway.stop().await.unwrap();
+
+        let gateway = TestMesh::restart(&setup);
+        relay.is_blocked.store(false, Relaxed);
+        gateway
+    };
+    relay.is_blocked.store(true, Relaxed);
+    let (response, _gateway) = tokio::join!(east.call(post("/", vec![0; BODY_SIZE])), restart);
+
+    assert_eq!(response.status, 200, "{response:?}");
     assert_eq!(served.load(Relaxed), 1);
 }
 

@@ -299,6 +299,7 @@ async fn closed_connection_ends_its_streams_with_the_reason(over: TransportMode)
     assert_eq!(error, StreamError::ConnectionLost(lost.clone()));
     assert_eq!(error.processed(), Processed::Maybe);
     assert_eq!(pair.near.closed().await, lost);
+    pair.near.close(ErrorCode::Cancelled, "too late");
     assert_eq!(pair.near.open().await.unwrap_err(), lost);
     assert!(pair.far.accept().await.is_none());
 }

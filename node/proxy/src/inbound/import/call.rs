@@ -5,7 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use starling_balancing::KeyHash;
-use starling_connection::{RecvHalf, SendHalf};
+use starling_connection::{RecvHalf, SendHalf, StreamError};
 use starling_documents::LinkDenial;
 use starling_http::Failure;
 use starling_http::bulk_prediction::BulkPrediction;
@@ -83,12 +83,13 @@ impl ImportCall {
         };
         let response = tokio::select! {
             biased;
-            response = exchange => response.ok(),
-            () = leave => None,
+            response = exchange => {
+                response.map_err(|error| stream_failure(import, &self.link, &error, ErrorCode::ConnectionLost))?
+            }
+            () = leave => return Err(lost(import, &self.link, ErrorCode::ConnectionLost)),
             _ = caller.stopped() => return Err(caller_has_left()),
         };
 
-        let response = response.ok_or_else(|| lost(import, &self.link, ErrorCode::ConnectionLost))?;
         if !response.error.is_empty() {
             return Err(remote_failure(import, response, ErrorCode::ConnectionLost));
         }
@@ -221,6 +222,15 @@ pub(super) fn failure(import: &Import, code: ErrorCode, cause: impl Display) -> 
 pub(super) fn lost(import: &Import, link: &Link, code: ErrorCode) -> Failure {
     let cause = "the call was sent to the other mesh, and its response was lost";
     Failure { is_link_down: link.is_interrupted(), ..failure(import, code, cause) }
+}
+
+/// The failure of a call whose stream has ended before a response.
+pub(super) fn stream_failure(import: &Import, link: &Link, error: &StreamError, if_lost: ErrorCode) -> Failure {
+    if *error == StreamError::Reset(ErrorCode::Draining) {
+        Failure { is_link_down: true, ..failure(import, ErrorCode::NotServedHere, "the other gateway stops") }
+    } else {
+        lost(import, link, if_lost)
+    }
 }
 
 /// Translates an error response of the other mesh, without copying any of its text.

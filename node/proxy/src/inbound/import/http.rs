@@ -18,7 +18,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Known, frame};
 use starling_telemetry::{BodyKind, RequestObserver, TraceContext};
 
-use super::call::{ImportCall, caller_key, denied, failure, lost, remote_failure};
+use super::call::{ImportCall, caller_key, denied, failure, lost, remote_failure, stream_failure};
 use crate::inbound::local_endpoint::InFlight;
 use crate::inbound::request::{
     ExchangeFailure, InboundRequest, caller_has_left, cancelled, max_interim_responses, report_failure,
@@ -174,7 +174,7 @@ impl Exchange<'_> {
         loop {
             let head: Head<v1::ResponseHead> = tokio::select! {
                 biased;
-                head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost())?,
+                head = response.recv_head(frame::MAX_HEAD) => head.map_err(|error| stream_failure(import, link, &error, if_lost))?,
                 _ = self.send.stopped() => return Err(caller_has_left()),
                 () = link.stranded(session, &connection, &import.service, inbound.endpoint.port, on_loss) => return Err(lost()),
             };
