@@ -48,8 +48,9 @@ def test_problems_and_blast_radius_count_pods_not_nodes(mesh):
     mesh.run("kubectl -n shop delete deployment orders --cascade=foreground")
     wait_for_states(mesh, "orders.shop", *["ready"] * 4)
 
-    refused = mesh.attempt(f"starling chaos partition nodes=node1.starling.pod --for 3s --dir {mesh.files}/ca")
-    assert refused.returncode and "3 of 4 endpoints cut off" in refused.stdout + refused.stderr, refused
+    # The refusal names one service. For a minute after the first test, that is web, whose only caller is on node1.
+    partition = f"starling chaos partition nodes=node1.starling.pod --for 3s --dir {mesh.files}/ca"
+    mesh.until(f"! refusal=$({partition} 2>&1) && grep '3 of 4 endpoints cut off' <<<$refusal", seconds=150)
 
     for name in list(ORDERS)[:3]:
         mesh.run(f"kubectl -n shop exec {name} -- rm /8080/ready")
