@@ -35,9 +35,11 @@ pub(crate) async fn follow_services(
     sweeps.reset();
     let mut has_loaded = false;
     let seed_deadline = discovery.started + SEED_TIMEOUT;
+    let mut last_view = Arc::clone(&views.borrow());
     loop {
         let view = Arc::clone(&views.borrow_and_update());
-        discovery.update(previous.merge(&view, Instant::now()), &|node| presence(&view, node));
+        discovery.update(previous.merge(&view, Instant::now()), &|node| presence(&last_view, &view, node));
+        last_view = Arc::clone(&view);
 
         has_loaded |= view.members.len() > 1 && !view.is_loading;
         let is_loading = view.is_loading && !has_loaded;
@@ -67,12 +69,14 @@ pub(crate) async fn follow_services(
     }
 }
 
-fn presence(view: &View, node: NodeId) -> Presence {
+fn presence(last_view: &View, view: &View, node: NodeId) -> Presence {
     let Some(member) = view.members.get(&node) else { return Presence::Gone };
     let Some(certificate) = &member.certificate else { return Presence::Gone };
     let is_valid = certificate.not_after > clock::since_epoch(SystemTime::now()).as_secs();
+    let has_restarted = last_view.members.get(&node).is_some_and(|last| last.generation != member.generation);
 
     match member.state {
+        State::Alive | State::Suspect if has_restarted => Presence::Restarted,
         State::Alive | State::Suspect => Presence::Up,
         State::Down | State::Left if !is_valid => Presence::Gone,
         State::Down => Presence::Down,

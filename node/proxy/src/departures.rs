@@ -37,6 +37,8 @@ pub(crate) struct Departures {
 pub enum Presence {
     /// It responds, or is only suspected.
     Up,
+    /// It is up, with another process than in the previous view. The records of that process may arrive a moment later.
+    Restarted,
     /// It was declared down.
     Down,
     /// It has stopped, or was removed with `force-leave`.
@@ -64,6 +66,8 @@ pub(crate) struct Departed {
     endpoint: Endpoint,
     /// The endpoint's node is away, and calls wait for it.
     is_away: bool,
+    /// The endpoint has left because its agent restarts, whether or not the agent has announced that.
+    is_restarting: bool,
     pub(crate) since: Instant,
 }
 
@@ -84,7 +88,7 @@ impl Departed {
 
         let WaitLimits { awaits_program, deadline } = wait_limits(&self.endpoint);
         let until = deadline.into_iter().fold(now + limits::RESTART, Instant::min);
-        (awaits_program || self.endpoint.is_restarting()).then_some(until)
+        (awaits_program || self.is_restarting).then_some(until)
     }
 }
 
@@ -95,7 +99,7 @@ fn may_return(endpoint: &Endpoint, presence: Presence) -> bool {
     match presence {
         Presence::Gone => false,
         _ if endpoint.is_draining() => !is_of_sidecar,
-        Presence::Up | Presence::Down => true,
+        Presence::Up | Presence::Restarted | Presence::Down => true,
         Presence::Left => false,
     }
 }
@@ -137,8 +141,9 @@ impl Departures {
 
         let departed = |endpoint: &Endpoint| {
             let presence = presence(endpoint.key.node);
-            let is_away = presence != Presence::Up && may_return(endpoint, presence);
-            Departed { endpoint: endpoint.clone(), is_away, since: now }
+            let is_away = !matches!(presence, Presence::Up | Presence::Restarted) && may_return(endpoint, presence);
+            let is_restarting = endpoint.is_restarting() || presence == Presence::Restarted;
+            Departed { endpoint: endpoint.clone(), is_away, is_restarting, since: now }
         };
 
         for (service, endpoints) in before {
@@ -364,6 +369,21 @@ mod tests {
         assert_eq!(wait(with(DRAINING), &Arc::default()), None);
         assert_eq!(wait(endpoint("db", 1), &view(with(restarting))), None);
         assert_eq!(wait(with(restarting), &Arc::default()), Some(limits::RESTART));
+    }
+
+    #[test]
+    fn connection_waits_after_an_unannounced_restart_of_the_agent_but_not_after_a_withdrawal() {
+        let now = Instant::now();
+        let wait = |before: &Endpoint, presence| {
+            let departures = after_losing(before.clone(), presence, now);
+            assert_eq!(departures.down_count(), 0);
+            departures.last_of(&db().into()).unwrap().awaited_until(|_| WaitLimits::default(), now)
+        };
+
+        for before in [endpoint("db", 1), Endpoint { status: DRAINING, ..endpoint("db", 1) }] {
+            assert_eq!(wait(&before, Presence::Restarted), Some(now + limits::RESTART));
+            assert_eq!(wait(&before, UP), None);
+        }
     }
 
     #[test]
