@@ -19,9 +19,10 @@ const AT_B: &str = "--dir ca --admin b/admin.sock";
 
 /// A mesh with the enrollers `seed` and `b`, and the host `old`. `seed` is stolen at `since`.
 struct Site {
-    owner: Owner,
     b: Agent,
     old: Agent,
+    /// Dropped after the agents, which write to its directory.
+    owner: Owner,
     since: Timestamp,
 }
 
@@ -50,7 +51,7 @@ impl Site {
         let old = owner.add_host("old");
         wait_until(DEADLINE, "b knows old", || b.node.alive_members() == 3);
         owner.run(&format!("ca enroller --service */* {AT_B}"));
-        Self { owner, b, old, since: now() }
+        Self { b, old, owner, since: now() }
     }
 
     /// Writes an identity that the key of an enroller has signed, without a token or a request.
