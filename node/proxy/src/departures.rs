@@ -66,8 +66,8 @@ pub(crate) struct Departed {
     endpoint: Endpoint,
     /// The endpoint's node is away, and calls wait for it.
     is_away: bool,
-    /// The endpoint has left because its agent restarts, whether or not the agent has announced that.
-    is_restarting: bool,
+    /// The endpoint has left because its agent restarts. Unlike [`Endpoint::is_restarting`], this needs no announcement.
+    awaits_agent: bool,
     pub(crate) since: Instant,
 }
 
@@ -88,7 +88,7 @@ impl Departed {
 
         let WaitLimits { awaits_program, deadline } = wait_limits(&self.endpoint);
         let until = deadline.into_iter().fold(now + limits::RESTART, Instant::min);
-        (awaits_program || self.is_restarting).then_some(until)
+        (awaits_program || self.awaits_agent).then_some(until)
     }
 }
 
@@ -142,8 +142,8 @@ impl Departures {
         let departed = |endpoint: &Endpoint| {
             let presence = presence(endpoint.key.node);
             let is_away = !matches!(presence, Presence::Up | Presence::Restarted) && may_return(endpoint, presence);
-            let is_restarting = endpoint.is_restarting() || presence == Presence::Restarted;
-            Departed { endpoint: endpoint.clone(), is_away, is_restarting, since: now }
+            let awaits_agent = endpoint.is_restarting() || presence == Presence::Restarted;
+            Departed { endpoint: endpoint.clone(), is_away, awaits_agent, since: now }
         };
 
         for (service, endpoints) in before {
@@ -247,7 +247,7 @@ impl Departures {
             .map(move |departed| port_or_default(&departed.endpoint, port))
     }
 
-    /// The endpoints of a port that have just left because their agent restarts.
+    /// The endpoints of a port that have just left because their agent has announced a restart.
     pub(crate) fn restarted(&self, service: &ServiceName, port: u16, now: Instant) -> impl Iterator<Item = &Endpoint> {
         self.within(service, limits::RESTART, now)
             .filter(|departed| departed.endpoint.is_restarting())
