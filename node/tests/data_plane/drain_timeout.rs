@@ -14,11 +14,10 @@ use super::backend::{Backend, holding_backend, read_head};
 use super::client::{expect, expect_head, post, send_bytes};
 use super::grpc::buy;
 use super::http2::{connect, h2_backend, read};
-use super::nodes::{Process, TestMesh, TestNode, eventually, pair_with_protocol, wait_for};
+use super::nodes::{Process, SHORT_DRAIN, TestMesh, TestNode, eventually, pair_with_protocol, wait_for};
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: orders\r\ncontent-length: 0\r\n\r\n";
 const FIRST_PART: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/csv\r\ntransfer-encoding: chunked\r\n\r\n3\r\none\r\n";
-const SHORT_DRAIN: &str = "[defaults]\ndrain_timeout = \"1s\"\n";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {

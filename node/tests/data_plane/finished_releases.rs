@@ -9,6 +9,7 @@ use super::backend::{Backend, closed_port};
 use super::client::{get, post};
 use super::nodes::{TestMesh, TestNode, eventually, wait_for};
 use super::routes::{fixed_versions, text, versions};
+use super::tcp::NO_GRACE;
 
 /// Without load, this release ends as inconclusive.
 const IDLE_RELEASE: &str = "split orders --canary v3 --steps 50 --step-time 10s --max-step-time 10s";
@@ -129,7 +130,7 @@ async fn loser_gets_no_request_while_the_agent_of_the_winner_restarts() {
 
 #[tokio::test]
 async fn split_without_finish_bans_the_loser_again() {
-    let (mesh, [_one, two, web]) = fixed_versions("").await;
+    let (mesh, [_one, two, web]) = fixed_versions(NO_GRACE).await;
     mesh.signed(&web, "split orders v2=100% --finish").await.succeeds();
     mesh.signed(&web, "split orders v2=100%").await.succeeds();
 
@@ -210,7 +211,7 @@ async fn command_that_would_drop_a_deployed_version_changes_nothing() {
 /// An agent's restart first drains its instances for a while, and then withdraws them for a moment.
 #[tokio::test]
 async fn wait_for_a_backend_counts_from_its_departure_and_not_from_its_first_failure() {
-    let (mesh, [_one, two, web]) = versions([Backend::fixed("v1").await.address, closed_port()], "").await;
+    let (mesh, [_one, two, web]) = versions([Backend::fixed("v1").await.address, closed_port()], NO_GRACE).await;
     mesh.signed(&web, "split orders v1=0 v2=100 --force").await.succeeds();
 
     let first_failure = Instant::now();

@@ -31,6 +31,7 @@ const FIRST_LISTENER: u16 = 9001;
 pub(crate) const LONG_TIMEOUTS: &str = "[defaults]\ntimeout = \"3m\"\ntry_timeout = \"80s\"\n";
 /// Short timeouts for the headers and bodies of clients.
 pub(crate) const SHORT_TIMEOUTS: &str = "[limits]\nheader_timeout = \"200ms\"\nbody_timeout = \"300ms\"\n";
+pub(crate) const SHORT_DRAIN: &str = "[defaults]\ndrain_timeout = \"1s\"\n";
 
 /// A CA and the directories of its nodes.
 pub(crate) struct TestMesh(Mesh);

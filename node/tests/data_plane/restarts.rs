@@ -22,7 +22,7 @@ use super::client::{expect, expect_head, expect_reset, read_rest, send_bytes};
 use super::nodes::{ParkedNode, TestMesh, TestNode, eventually, pair_with_protocol, wait_for};
 use super::peers::{dial, header, send_stream};
 use super::quotas;
-use super::tcp::{CHUNK, LONG_GRACE, handovers, pattern, receive_pattern, reset};
+use super::tcp::{CHUNK, LONG_GRACE, NO_GRACE, handovers, pattern, receive_pattern, reset};
 
 /// A client's socket, and that of its server.
 pub(crate) type Ends = (TcpStream, TcpStream);
@@ -349,7 +349,6 @@ async fn policy_that_arrives_during_the_restart_ends_the_tunnel_before_another_b
 
 #[tokio::test]
 async fn revoked_caller_cannot_resume_and_both_ends_time_out() {
-    const NO_GRACE: &str = "[mesh]\noutage_grace = 'off'\n";
     let mut server = Server::start().await;
     let mesh = TestMesh::new();
     let db = mesh.node("db-1").offers_protocol("orders", server.0.address, "tcp").with(NO_GRACE).start();

@@ -19,11 +19,11 @@ use super::client::{call, expect, get, post, send_bytes};
 use super::frames;
 use super::frames::{END_HEADERS, END_STREAM, frame};
 use super::http2::{read, request};
-use super::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, wait_for};
+use super::nodes::{
+    LONG_TIMEOUTS, SHORT_DRAIN, SHORT_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, wait_for,
+};
 use super::peers::{dial, header, send_stream};
 use super::tcp::LONG_GRACE;
-
-const SHORT_DRAIN: &str = "[defaults]\ndrain_timeout = \"200ms\"\n";
 
 /// Four clients of `orders` whose requests must all succeed. Each returns its number of requests.
 fn callers(listener: SocketAddr, stopped: &Arc<AtomicBool>) -> JoinSet<usize> {

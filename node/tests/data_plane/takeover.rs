@@ -17,10 +17,9 @@ use super::backend::{Backend, read_head};
 use super::client::{call, expect, expect_head, post, read_rest, send_bytes};
 use super::grpc::buy;
 use super::http2::{connect, h2_backend};
-use super::nodes::{Process, TestMesh, eventually, wait_for};
+use super::nodes::{Process, SHORT_DRAIN, TestMesh, eventually, wait_for};
 use super::udp;
 
-const SHORT_DRAIN: &str = "[defaults]\ndrain_timeout = \"1s\"\n";
 const CHUNKED: &str = "transfer-encoding: chunked\r\n\r\n";
 
 /// Responds to `/stream` with the chunks of the request, and to other requests with `ok`. Counts those.

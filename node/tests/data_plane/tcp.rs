@@ -114,6 +114,8 @@ async fn connection_is_retried_at_the_running_program() {
 
 /// Longer than any wait of a test.
 pub(crate) const LONG_GRACE: &str = "[mesh]\noutage_grace = \"10m\"\n";
+/// No call waits for a host that is away.
+pub(crate) const NO_GRACE: &str = "[mesh]\noutage_grace = \"off\"\n";
 const REPEATABLE: &str = "[[route]]\nservice = \"db\"\nrepeatable = true\n";
 
 /// Sends `request` to a program that sends `greeting` and reads the request. Its node is then killed. Another node has a
@@ -171,7 +173,7 @@ async fn replayed_connection_continues_with_a_bulk_transfer() {
 async fn connection_is_not_replayed_by_default_nor_after_a_response_nor_beyond_the_limit() {
     let cases = [("", 4, ""), (REPEATABLE, 4, "hello"), (REPEATABLE, (64 << 10) + 1, "")];
     join_all(cases.map(|(route, size, greeting)| async move {
-        let route = format!("{route}[mesh]\noutage_grace = \"off\"\n");
+        let route = format!("{route}{NO_GRACE}");
         let (mut client, _web, _nodes) = lose_node(&route, &vec![0; size], greeting, false).await;
         let read = wait_for("the reset", client.read_u8()).await.map_err(|error| error.kind());
         assert_eq!(read, Err(ErrorKind::ConnectionReset), "{route:?}, {size} bytes, {greeting:?}");
