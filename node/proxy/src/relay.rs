@@ -82,14 +82,6 @@ impl Side {
             Self::Server => Self::Client,
         }
     }
-
-    /// Records that this side has closed its direction. After that, no response is due from a server.
-    fn on_end(self, activity: &ActivityTracker) {
-        if self == Self::Server {
-            activity.set_answered(true);
-            activity.on_data();
-        }
-    }
 }
 
 /// Records the end of a relay. Returns the error code of a failure. A client or an application that closes its
@@ -382,7 +374,7 @@ impl Relay<'_> {
 
             let length = bytes.len();
             if length == 0 {
-                self.side.on_end(activity);
+                self.on_end(self.side, activity);
                 return Ok(hop_sink.finish().await?);
             }
 
@@ -408,7 +400,7 @@ impl Relay<'_> {
             sink.send_all(unwritten).await.map_err(RelayError::Write)?;
 
             let Some(first) = hop_source.next().await? else {
-                self.side.other().on_end(activity);
+                self.on_end(self.side.other(), activity);
                 // The peer may have disconnected already. The other direction reports that.
                 sink.end().await;
                 return Ok(());
@@ -444,6 +436,19 @@ impl Relay<'_> {
         match sender {
             Side::Client => self.counts.timer.on_client_data(bytes, now.checked_sub(delay).unwrap_or(now)),
             Side::Server => self.counts.timer.on_server_data(now),
+        }
+    }
+
+    /// Records that `sender` has closed its direction. After that, no response is due from a server.
+    fn on_end(&self, sender: Side, activity: &ActivityTracker) {
+        if sender == Side::Client {
+            return;
+        }
+
+        activity.set_answered(true);
+        activity.on_data();
+        if let LocalEnd::Link(link) = self.local {
+            link.has_server_ended.store(true, Ordering::Relaxed);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! A link gateway's part in the [pause](super::pause) of a tunnel.
 //!
 //! Only the two ends have sockets, so only they empty the tunnel. A gateway passes on their bytes and their notices. If the
-//! gateway itself restarts, it asks the client's end to begin.
+//! gateway itself restarts, it asks the client's end to begin. After the server's direction has ended, the client's end may have
+//! finished while its bytes still wait here, so the gateway then asks the server's end too.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,12 +18,8 @@ use starling_telemetry::ByteCounts;
 use super::Side;
 use super::error::RelayError;
 use super::link::LinkEnd;
-use super::notices::Pausable;
+use super::notices::{Pausable, REQUEST, advances, is_request};
 use super::pause::{FIRST_REPEAT_DELAY, MAX_SILENCE, Paused, time_out};
-
-/// Makes the client's end pause. That end never reaches this count, so it reads on until the last notice of the server's end
-/// replaces this one.
-const REQUEST: PauseNotice = PauseNotice { tunnel: 0, sent: u64::MAX, ended: false, drained: false, reset: false };
 
 /// The two sides of a tunnel at a gateway.
 pub(super) struct Crossing<'c> {
@@ -56,12 +53,14 @@ impl Crossing<'_> {
             biased;
             () = self.forward(&mut notices) => None,
             relayed = relay => Some(relayed),
-            () = timeout => return Err(RelayError::NotPaused.into()),
+            // The tunnel has paused if only the client's last notice is missing.
+            () = timeout => None,
         };
 
         if let Some(relayed) = &relayed {
             if relayed.is_ok() {
-                notices.on_server_ended(self.sent_to_client());
+                let (of_client, of_server) = self.forwarded_bytes();
+                notices.on_complete(of_client, of_server);
             }
             // The end of a stream may overtake the last notices.
             let _ = tokio::time::timeout(MAX_SILENCE, self.forward(&mut notices)).await;
@@ -73,7 +72,8 @@ impl Crossing<'_> {
             (_, Some(Ok(_))) => Ok(None),
             (Some(is_complete), _) => Ok(Some(Paused { unwritten: Bytes::new(), is_complete })),
             (None, Some(failed)) => failed,
-            (None, None) => Err(StreamError::Reset(ErrorCode::Cancelled).into()),
+            (None, None) if notices.are_both_drained() => Err(StreamError::Reset(ErrorCode::Cancelled).into()),
+            (None, None) => Err(RelayError::NotPaused.into()),
         }
     }
 
@@ -85,10 +85,12 @@ impl Crossing<'_> {
         }
     }
 
-    fn sent_to_client(&self) -> u64 {
+    /// The bytes of the client, and those of the server.
+    fn forwarded_bytes(&self) -> (u64, u64) {
+        let (of_link, of_hop) = (self.counts.sent.load(Relaxed), self.counts.received.load(Relaxed));
         match self.side {
-            Side::Client => self.counts.received.load(Relaxed),
-            Side::Server => self.counts.sent.load(Relaxed),
+            Side::Client => (of_link, of_hop),
+            Side::Server => (of_hop, of_link),
         }
     }
 
@@ -99,11 +101,14 @@ impl Crossing<'_> {
         let mut of_server = server.inbox.pause.subscribe();
         // An end drops a notice that arrives before its relay has begun.
         let mut must_repeat = true;
+        // Only a client that does not respond may have finished. Two ends of version 0.4.0 cannot pause if both get a request.
+        let mut client_may_have_finished = false;
 
         loop {
             let has_changed = notices.update(*of_client.borrow_and_update(), *of_server.borrow_and_update());
             if has_changed || must_repeat {
-                for (to, notice) in [(client, notices.for_client()), (server, notices.of_client)] {
+                let for_server = notices.for_server(client_may_have_finished);
+                for (to, notice) in [(client, notices.for_client()), (server, for_server)] {
                     if let Some(notice) = notice {
                         to.send(PauseNotice { tunnel: to.tunnel, ..notice });
                     }
@@ -118,6 +123,7 @@ impl Crossing<'_> {
                 _ = of_server.changed() => false,
                 () = tokio::time::sleep(FIRST_REPEAT_DELAY) => true,
             };
+            client_may_have_finished = must_repeat && self.link.has_server_ended.load(Relaxed);
         }
     }
 }
@@ -130,14 +136,15 @@ struct Notices {
 }
 
 impl Notices {
-    /// Takes the latest notices. Each side counts twice at most, and the client's number of bytes only once. Returns whether
+    /// Takes the latest notices. Each side counts three times at most, and the client's number of bytes only once. Returns whether
     /// there is anything new.
     fn update(&mut self, of_client: Option<PauseNotice>, of_server: Option<PauseNotice>) -> bool {
         let before = *self;
         if let Some(notice) = of_client
             && advances(before.of_client, notice)
         {
-            self.of_client = Some(PauseNotice { sent: before.of_client.unwrap_or(notice).sent, ..notice });
+            let first = before.of_client.filter(|known| !is_request(known)).unwrap_or(notice);
+            self.of_client = Some(PauseNotice { sent: first.sent, ..notice });
         }
         if of_server.is_some_and(|notice| advances(before.of_server, notice)) {
             self.of_server = of_server;
@@ -145,13 +152,18 @@ impl Notices {
         *self != before
     }
 
-    /// Both directions have ended after `sent` bytes of the server. Its end may have finished without a notice.
-    fn on_server_ended(&mut self, sent: u64) {
-        self.update(None, Some(PauseNotice { sent, ended: true, drained: true, ..PauseNotice::default() }));
+    /// Both directions have ended after these numbers of bytes. Either end may have finished without a notice.
+    fn on_complete(&mut self, of_client: u64, of_server: u64) {
+        let last = |sent| Some(PauseNotice { sent, ended: true, drained: true, ..PauseNotice::default() });
+        self.update(last(of_client), last(of_server));
     }
 
     fn for_client(&self) -> Option<PauseNotice> {
         self.of_server.or_else(|| self.of_client.is_none().then_some(REQUEST))
+    }
+
+    fn for_server(&self, client_may_have_finished: bool) -> Option<PauseNotice> {
+        self.of_client.or_else(|| (client_may_have_finished && self.of_server.is_none()).then_some(REQUEST))
     }
 
     fn are_both_drained(&self) -> bool {
@@ -166,10 +178,6 @@ impl Notices {
         let has_paused = server.drained && !server.reset && !client.reset;
         (has_paused && inspected.is_none_or(|bytes| bytes == client.sent)).then_some(client.ended && server.ended)
     }
-}
-
-fn advances(known: Option<PauseNotice>, notice: PauseNotice) -> bool {
-    known.is_none_or(|known| notice.drained && !known.drained)
 }
 
 #[cfg(test)]
@@ -199,6 +207,28 @@ mod tests {
     }
 
     #[test]
+    fn server_is_asked_in_place_of_a_finished_client_and_learns_its_count() {
+        let mut notices = Notices::default();
+        assert_eq!(notices.for_server(false), None);
+        assert_eq!(notices.for_server(true), Some(REQUEST));
+
+        notices.update(None, Some(PauseNotice { ended: true, ..first(2) }));
+        notices.on_complete(7, 2);
+        assert_eq!(notices.for_server(true), Some(PauseNotice { ended: true, ..last(7) }));
+        assert_eq!(notices.outcome(Some(7)), Some(true));
+    }
+
+    #[test]
+    fn first_notices_replace_the_requests_of_the_other_gateway_for_good() {
+        let mut notices = Notices::default();
+        notices.update(Some(REQUEST), Some(REQUEST));
+
+        assert!(notices.update(Some(first(5)), Some(first(9))));
+        assert!(!notices.update(Some(REQUEST), Some(REQUEST)));
+        assert_eq!((notices.for_server(true), notices.for_client()), (Some(first(5)), Some(first(9))));
+    }
+
+    #[test]
     fn client_that_announces_fewer_bytes_than_were_inspected_cannot_resume() {
         let mut notices = Notices::default();
         notices.update(Some(first(0)), Some(last(0)));
@@ -223,7 +253,7 @@ mod tests {
 
         let mut complete = Notices::default();
         complete.update(Some(PauseNotice { ended: true, ..first(1) }), Some(REQUEST));
-        complete.on_server_ended(2);
+        complete.on_complete(1, 2);
         assert_eq!(complete.for_client().map(|notice| notice.sent), Some(2));
         assert_eq!(complete.outcome(None), Some(true));
     }

@@ -1,8 +1,8 @@
 //! The stream to a linked mesh, in place of the local connection of a relay.
 
 use std::io;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
 use starling_connection::{RecvHalf, SendHalf};
@@ -18,12 +18,14 @@ pub(crate) struct LinkEnd {
     pub(crate) pausable: Pausable,
     /// Bytes that the other mesh has sent, as far as [`Counted`] has read them.
     pub(super) received: AtomicU64,
+    /// The relay has read the end of the server's direction.
+    pub(super) has_server_ended: AtomicBool,
 }
 
 impl LinkEnd {
     /// `received`: the number of bytes that were read from the link before.
     pub(crate) const fn new(pausable: Pausable, received: usize) -> Self {
-        Self { pausable, received: AtomicU64::new(received as u64) }
+        Self { pausable, received: AtomicU64::new(received as u64), has_server_ended: AtomicBool::new(false) }
     }
 
     /// Reads `recv`, and counts its bytes for `end`.

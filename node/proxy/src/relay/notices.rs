@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::future::pending;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -12,13 +13,29 @@ use starling_proto::frame;
 use starling_proto::mesh::v1::{PauseNotice, PauseNotices};
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::pause::MAX_PAUSE_TIME;
+use super::pause::{MAX_PAUSE_TIME, time_out};
 use crate::parking::Ticket;
 
 /// Maximum number of notices in one message.
 const MAX_BATCH: usize = 1_024;
 /// Maximum number of waiting notices of responses. A response whose notice is dropped asks again later.
 const MAX_MOVING: usize = 64;
+
+/// The notice with which a gateway makes an end pause. The end never reaches this count, so it reads on until a notice of the
+/// other end replaces this one.
+pub(super) const REQUEST: PauseNotice =
+    PauseNotice { tunnel: 0, sent: u64::MAX, ended: false, drained: false, reset: false };
+
+pub(super) const fn is_request(notice: &PauseNotice) -> bool {
+    notice.sent == REQUEST.sent
+}
+
+/// Whether `notice` replaces the one that is known from its side. Each end sends two notices, the second with `drained`, and a
+/// [`REQUEST`] may precede them. They can arrive in any order.
+pub(super) fn advances(known: Option<PauseNotice>, notice: PauseNotice) -> bool {
+    let step = |notice: PauseNotice| (notice.drained, !is_request(&notice));
+    known.is_none_or(|known| step(notice) > step(known))
+}
 
 /// The tunnels of this node that can pause, by the ID of their connection. So a peer can send notices only about its own
 /// tunnels.
@@ -83,11 +100,26 @@ impl Pauses {
     }
 
     /// Sends and receives the notices of one connection, for as long as it has tunnels.
-    async fn exchange(self: Arc<Self>, connection: Connection, outbox: mpsc::UnboundedReceiver<Notice>) {
+    ///
+    /// `ticket` keeps a restarting node from closing the connection before the peer has the last notices.
+    async fn exchange(
+        self: Arc<Self>,
+        connection: Connection,
+        outbox: mpsc::UnboundedReceiver<Notice>,
+        ticket: Ticket,
+    ) {
+        let delay_restart = async {
+            ticket.due().await;
+            time_out(connection.clone()).await;
+            drop(ticket);
+            pending::<!>().await
+        };
+
         tokio::select! {
             biased;
             _ = send(&connection, outbox) => {}
             () = self.receive(connection.clone()) => {}
+            never = delay_restart => never,
         }
     }
 
@@ -119,10 +151,8 @@ impl Pauses {
         let by_connection = self.tunnels.lock();
         let Some(Tunnels { inboxes, .. }) = by_connection.get(&connection.id()) else { return };
         for notice in notices {
-            // Each end sends two notices, the second with `drained`. The second may overtake the first, which must not
-            // replace it then.
             if let Some(inbox) = inboxes.get(&notice.tunnel)
-                && (notice.drained || inbox.pause.borrow().is_none())
+                && advances(*inbox.pause.borrow(), notice)
             {
                 inbox.pause.send_replace(Some(notice));
             }
@@ -188,7 +218,7 @@ impl Pausable {
         let mut by_connection = self.pauses.tunnels.lock();
         let tunnels = by_connection.entry(connection.id()).or_insert_with(|| {
             let (outbox, queued) = mpsc::unbounded_channel();
-            tokio::spawn(Arc::clone(&self.pauses).exchange(connection.clone(), queued));
+            tokio::spawn(Arc::clone(&self.pauses).exchange(connection.clone(), queued, self.ticket.clone()));
             Tunnels { outbox, inboxes: HashMap::new() }
         });
         tunnels.inboxes.insert(self.tunnel, Arc::clone(&self.inbox));

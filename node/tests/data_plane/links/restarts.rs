@@ -2,13 +2,16 @@
 
 use std::net::SocketAddr;
 
+use futures_util::future::join_all;
 use tokio::io::AsyncWriteExt;
 
 use super::site::{IMPORT, Site, linked};
 use crate::data_plane::backend::read_head;
 use crate::data_plane::client::{expect, expect_head, expect_reset, read_rest, send_bytes};
 use crate::data_plane::nodes::{ParkedNode, TestMesh, TestNode, eventually, wait_for};
-use crate::data_plane::restarts::{Server, assert_reset, assert_works, check_random_restarts, count, fill, restart};
+use crate::data_plane::restarts::{
+    Server, assert_reset, assert_works, check_random_restarts, count, fill, fill_up_to, restart,
+};
 use crate::data_plane::tcp::{receive_pattern, reset};
 
 struct Path {
@@ -56,6 +59,36 @@ async fn full_windows_and_a_half_close_survive_a_restart_of_each_node() {
 
     let receiving = async { tokio::join!(receive_pattern(server), receive_pattern(client)) };
     assert_eq!(wait_for("all bytes", receiving).await, sent);
+}
+
+/// The sizes differ by less than a stream's window, so that some upload ends in the buffer of each node.
+async fn check_unread_uploads_of_finished_clients(position: usize) {
+    let mut path = Path::new("tcp").await;
+    let mut uploads = Vec::new();
+    for limit in (1..=10).map(|step| step * 750_000) {
+        let (mut client, mut server) = path.server.connect(path.listener).await;
+        server.shutdown().await.unwrap();
+        assert_eq!(read_rest(&mut client).await, "");
+        uploads.push(async move { (fill_up_to(&mut client, limit).await, server) });
+    }
+    let uploads = join_all(uploads).await;
+    // Lets the bytes advance as far as they can.
+    path.nodes[0].wait_for_probes(4).await;
+
+    let _restarted = restart(path.nodes.remove(position)).await;
+    for (sent, server) in uploads {
+        assert_eq!(wait_for("all bytes", receive_pattern(server)).await, sent);
+    }
+}
+
+#[tokio::test]
+async fn unread_upload_of_a_finished_client_survives_a_restart_of_the_importing_gateway() {
+    check_unread_uploads_of_finished_clients(1).await;
+}
+
+#[tokio::test]
+async fn unread_upload_of_a_finished_client_survives_a_restart_of_the_exporting_gateway() {
+    check_unread_uploads_of_finished_clients(2).await;
 }
 
 #[tokio::test]
