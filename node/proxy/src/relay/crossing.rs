@@ -87,7 +87,8 @@ impl Crossing<'_> {
 
     /// The bytes of the client, and those of the server.
     fn forwarded_bytes(&self) -> (u64, u64) {
-        let (of_link, of_hop) = (self.counts.sent.load(Relaxed), self.counts.received.load(Relaxed));
+        let of_link = self.counts.sent.load(Relaxed);
+        let of_hop = self.counts.received.load(Relaxed);
         match self.side {
             Side::Client => (of_link, of_hop),
             Side::Server => (of_hop, of_link),
