@@ -164,8 +164,8 @@ pub(crate) struct Relay<'r> {
     /// `None`: a restart of either agent ends the tunnel.
     pub(crate) pausable: Option<&'r Pausable>,
     pub(crate) counts: &'r ByteCounts,
-    /// Delays the node's shutdown only while bytes are transferred, or a response is due. If the node cannot wait any
-    /// longer, the relay fails between a response and the next request.
+    /// Delays the node's shutdown only while bytes are transferred or wait for their reader, or a response is due. If the
+    /// node cannot wait any longer, the relay fails between a response and the next request.
     pub(crate) drain_hold: &'r DrainHold,
 }
 
@@ -357,6 +357,7 @@ impl Relay<'_> {
             // Backpressure: read nothing more until the hop has taken the previous bytes.
             hop_sink.flush().await?;
             let lost_time = hop_sink.wait_for_network().await;
+            activity.set_forwarding(self.side, false);
             if !lost_time.is_zero() && loss_meter.add(lost_time, Instant::now()) {
                 slowed_by_loss.notify_one();
             }
@@ -398,6 +399,7 @@ impl Relay<'_> {
 
         loop {
             sink.send_all(unwritten).await.map_err(RelayError::Write)?;
+            activity.set_forwarding(self.side.other(), false);
 
             let Some(first) = hop_source.next().await? else {
                 self.on_end(self.side.other(), activity);
@@ -426,7 +428,7 @@ impl Relay<'_> {
     /// Records `bytes` from `sender` as activity, and for the response time. That time includes the `delay` of an
     /// injected fault, because the client experiences it.
     fn on_data(&self, sender: Side, bytes: usize, delay: Duration, activity: &ActivityTracker) {
-        activity.on_data();
+        activity.set_forwarding(sender, bytes > 0);
         if bytes == 0 {
             return;
         }

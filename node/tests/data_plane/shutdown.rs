@@ -23,7 +23,8 @@ use super::nodes::{
     LONG_TIMEOUTS, SHORT_DRAIN, SHORT_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, wait_for,
 };
 use super::peers::{dial, header, send_stream};
-use super::tcp::LONG_GRACE;
+use super::restarts::{Link, fill};
+use super::tcp::{LONG_GRACE, receive_pattern};
 
 /// Four clients of `orders` whose requests must all succeed. Each returns its number of requests.
 fn callers(listener: SocketAddr, stopped: &Arc<AtomicBool>) -> JoinSet<usize> {
@@ -435,7 +436,7 @@ async fn requests_at_a_killed_node_are_retried_before_their_timeout() {
 
 #[tokio::test]
 async fn query_that_waits_for_its_result_delays_a_drain() {
-    let mut link = super::restarts::Link::start("auto").await;
+    let mut link = Link::start("auto").await;
     let (mut client, mut server) = link.connect().await;
     client.write_all(b"query").await.unwrap();
     expect(&mut server, "query").await;
@@ -446,4 +447,27 @@ async fn query_that_waits_for_its_result_delays_a_drain() {
 
     expect(&mut client, "result").await;
     assert_eq!(wait_for("the shutdown", stopping).await.unwrap(), Ok(()));
+}
+
+async fn check_download_to_a_reader_that_pauses(choose: impl FnOnce(TestNode, TestNode) -> [TestNode; 2]) {
+    let mut link = Link::start("auto").await;
+    let (client, mut server) = link.connect().await;
+    let sent = fill(&mut server).await;
+
+    let [stopped, other] = choose(link.db, link.web);
+    let stopping = tokio::spawn(stopped.stop());
+    other.wait_for_probes(10).await;
+
+    assert_eq!(wait_for("all bytes", receive_pattern(client)).await, sent);
+    assert_eq!(wait_for("the shutdown", stopping).await.unwrap(), Ok(()));
+}
+
+#[tokio::test]
+async fn download_that_waits_for_its_reader_delays_the_drain_of_the_server() {
+    check_download_to_a_reader_that_pauses(|db, web| [db, web]).await;
+}
+
+#[tokio::test]
+async fn download_that_waits_for_its_reader_delays_the_drain_of_the_client() {
+    check_download_to_a_reader_that_pauses(|db, web| [web, db]).await;
 }

@@ -9,6 +9,8 @@ use starling_connection::{Connection, OutstandingRequest};
 use starling_telemetry::ByteCounts;
 use tokio::sync::Notify;
 
+use super::Side;
+
 /// Interval without data after which a tunnel is idle. Detecting it takes up to twice as long.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -26,6 +28,8 @@ pub(super) struct ActivityTracker {
     /// Whether the last data came from the server; `None` before any data, and for datagrams.
     is_answered: Mutex<Option<bool>>,
     awaits_responses: bool,
+    /// For each [`Side`], whether the relay has read bytes from it that the other side has not taken yet.
+    is_forwarding: [AtomicBool; 2],
     wake: Notify,
     has_become_idle: Notify,
 }
@@ -37,6 +41,7 @@ impl ActivityTracker {
             active: AtomicBool::new(false),
             is_answered: Mutex::default(),
             awaits_responses: false,
+            is_forwarding: Default::default(),
             wake: Notify::new(),
             has_become_idle: Notify::new(),
         }
@@ -68,8 +73,17 @@ impl ActivityTracker {
         }
     }
 
-    fn is_response_due(&self) -> bool {
-        self.awaits_responses && *self.is_answered.lock() == Some(false)
+    /// Reports that the relay has read bytes from `sender`, or has passed them on.
+    #[inline]
+    pub(super) fn set_forwarding(&self, sender: Side, is_forwarding: bool) {
+        self.is_forwarding[sender as usize].store(is_forwarding, Ordering::Relaxed);
+        self.on_data();
+    }
+
+    /// Whether a tunnel without traffic waits for a response, or for a slow reader.
+    fn is_waiting(&self) -> bool {
+        let is_response_due = self.awaits_responses && *self.is_answered.lock() == Some(false);
+        is_response_due || self.is_forwarding.iter().any(|is_forwarding| is_forwarding.load(Ordering::Relaxed))
     }
 
     /// While `counts` increase, counts the tunnel as a request of its connection, and takes `drain_hold` to delay the node's
@@ -108,8 +122,7 @@ impl ActivityTracker {
             self.active.store(false, Ordering::Relaxed);
             self.has_become_idle.notify_one();
 
-            // An idle tunnel delays shutdown only while a response is due.
-            if work.is_some() && !self.is_response_due() {
+            if work.is_some() && !self.is_waiting() {
                 work = None;
             }
         }
