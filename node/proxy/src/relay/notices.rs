@@ -108,18 +108,11 @@ impl Pauses {
         outbox: mpsc::UnboundedReceiver<Notice>,
         ticket: Ticket,
     ) {
-        let delay_restart = async {
-            ticket.due().await;
-            time_out(connection.clone()).await;
-            drop(ticket);
-            pending::<!>().await
-        };
-
         tokio::select! {
             biased;
             _ = send(&connection, outbox) => {}
             () = self.receive(connection.clone()) => {}
-            never = delay_restart => never,
+            never = delay_restart(ticket, connection.clone()) => never,
         }
     }
 
@@ -161,6 +154,14 @@ impl Pauses {
             inbox.slowed.notify_one();
         }
     }
+}
+
+/// Holds `ticket` until a pause on this connection would be given up.
+async fn delay_restart(ticket: Ticket, connection: Connection) -> ! {
+    ticket.due().await;
+    time_out(connection).await;
+    drop(ticket);
+    pending().await
 }
 
 /// Tells a caller that this process is retired. Versions up to 0.4.0 ignore that.
