@@ -7,6 +7,7 @@
 //! - [`Condition`], [`Drain`]: the state of an endpoint
 //! - [`Home`], [`Place`], [`Hold`], [`DataSet`]: where a service lives, and the calls that its other instances do not get
 //! - [`PeerStatus`]: whether a node can be reached
+//! - [`release`]: the protocol number, and which releases work together
 //! - [`departure`]: how long endpoints are remembered after they have left the catalog
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
@@ -44,6 +45,7 @@ mod peer_status;
 mod pod;
 mod public_names;
 mod rejected;
+pub mod release;
 mod route;
 pub mod serde_error;
 mod service;
