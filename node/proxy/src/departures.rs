@@ -228,7 +228,7 @@ impl Departures {
         by_key(running.map(|departed| &departed.endpoint)).into_values().cloned().collect()
     }
 
-    /// The TCP ports that a pod's address had before its agent restarted. An older agent does not announce addresses.
+    /// The TCP ports that a pod's address had before its agent restarted.
     pub(crate) fn drained_at(&self, address: SocketAddr, now: Instant) -> Vec<Endpoint> {
         let ports = self
             .drained

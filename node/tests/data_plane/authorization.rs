@@ -109,7 +109,7 @@ async fn http_rule_does_not_allow_upgrades_or_tcp_streams() {
     assert_eq!(send_stream(&connection, &request).await.status, 200);
     assert_eq!(backend.last().header("upgrade"), None);
     request.protocol = v1::Protocol::Tcp.into();
-    assert!(send_stream(&connection, &request).await.denied);
+    assert_eq!(send_stream(&connection, &request).await.error, "denied");
 }
 
 #[tokio::test]

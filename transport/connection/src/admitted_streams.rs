@@ -1,7 +1,7 @@
 //! Tells a caller which of its streams a stopping node has not processed, like the GOAWAY frame of HTTP/2 (RFC 9113, section 6.8).
 //!
 //! A request can cross the close of its connection, so no refusal reaches it. The close therefore names the first stream that was
-//! not admitted. A close has only a code and a reason, so the number is part of the reason, which versions up to 0.4.0 only display.
+//! not admitted. A close has only a code and a reason, so the number is part of the reason.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;

@@ -3,7 +3,7 @@
 //! A connection is *silent* while nothing arrives although requests are outstanding. It is *suspended* once it is unlikely
 //! to recover soon (see `outage.rs`). It is *draining* when new streams should use another connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
@@ -76,12 +76,11 @@ impl Connection {
             probing_port: tokio::sync::Mutex::default(),
             draining: AtomicBool::new(false),
             is_retired: AtomicBool::new(false),
-            moves_bodies: AtomicBool::new(false),
+            are_moves_announced: AtomicBool::new(false),
             stream_resets: AtomicUsize::new(0),
             datagrams: Arc::default(),
             header_compression: Arc::default(),
             is_tcp_fallback: AtomicBool::new(false),
-            is_classical: AtomicBool::new(false),
             opened_at: Instant::now(),
             counts: Arc::clone(&open.counts),
             link_faults: Arc::clone(&open.link_faults),
@@ -112,12 +111,6 @@ impl Connection {
     /// Marks the connection as a fallback for QUIC.
     pub(crate) fn into_tcp_fallback(self) -> Self {
         self.0.is_tcp_fallback.store(true, Ordering::Relaxed);
-        self
-    }
-
-    /// Records the key exchange of an accepted connection.
-    pub(crate) fn with_key_exchange(self, is_post_quantum: bool) -> Self {
-        self.0.is_classical.store(!is_post_quantum, Ordering::Relaxed);
         self
     }
 
@@ -221,7 +214,7 @@ impl Connection {
         Some((self.send_half(send), RecvHalf::new(recv, self.clone())))
     }
 
-    /// Opens a unidirectional stream. Older nodes allow them on control connections only.
+    /// Opens a unidirectional stream.
     pub async fn open_uni(&self) -> Result<SendHalf, CloseReason> {
         Ok(self.send_half(self.0.raw.open_uni().await?))
     }
@@ -482,14 +475,9 @@ impl Connection {
         self.0.outage_changed.notify_waiters();
     }
 
-    /// Whether the serving node has announced that request bodies may [move](crate::Moves).
-    pub fn moves_bodies(&self) -> bool {
-        self.0.moves_bodies.load(Ordering::Relaxed)
-    }
-
-    /// That announcement was sent or received.
-    pub fn on_moves_announced(&self) {
-        self.0.moves_bodies.store(true, Ordering::Relaxed);
+    /// True once per connection: the serving node then announces that request bodies can move.
+    pub fn take_moves_announcement(&self) -> bool {
+        !self.0.are_moves_announced.swap(true, Ordering::Relaxed)
     }
 
     /// The peer reset a stream. quinn keeps some 80 bytes for each reset stream while the connection lives (0.11.12:
@@ -553,15 +541,13 @@ pub(crate) struct ConnectionInner {
     /// The peer is draining or accepts no more streams on this connection.
     draining: AtomicBool,
     is_retired: AtomicBool,
-    moves_bodies: AtomicBool,
+    are_moves_announced: AtomicBool,
     /// Streams reset by the peer.
     stream_resets: AtomicUsize,
     datagrams: Arc<DatagramRouter>,
     header_compression: Arc<Mutex<HeaderCompression>>,
     /// Dialed over TCP because UDP was blocked; QUIC is preferred.
     is_tcp_fallback: AtomicBool,
-    /// Accepted with a key exchange that does not withstand quantum computers.
-    is_classical: AtomicBool,
     opened_at: Instant,
     counts: Arc<ConnectionCounts>,
     link_faults: Arc<LinkFaults>,
@@ -680,18 +666,6 @@ impl OpenConnections {
     /// The connections of a peer, dialed or accepted.
     pub(crate) fn of_peer(&self, peer: &SpiffeId) -> Vec<Connection> {
         self.by_peer.lock().get(peer).into_iter().flatten().filter_map(Weak::upgrade).map(Connection).collect()
-    }
-
-    pub(crate) fn peers_without_post_quantum(&self) -> BTreeSet<SpiffeId> {
-        let by_peer = self.by_peer.lock();
-        let is_classical = |connection: &Weak<ConnectionInner>| {
-            connection.upgrade().is_some_and(|connection| connection.is_classical.load(Ordering::Relaxed))
-        };
-        by_peer
-            .iter()
-            .filter(|(_, connections)| connections.iter().any(is_classical))
-            .map(|(peer, _)| peer.clone())
-            .collect()
     }
 
     pub(crate) fn forget_closed(&self, now: SystemTime) {

@@ -299,7 +299,7 @@ fn admit_quic(
             quic.set_max_concurrent_bi_streams(bidi);
 
             let connection = Connection::new(RawConnection::Quic(quic), peer, alpn, tls.open_connections(), None);
-            Ok(Incoming::new(connection.with_key_exchange(verification.is_post_quantum())))
+            Ok(Incoming::new(connection))
         }
         (_, Some(Err(refused))) => Err(refused.reason()),
         (None, _) => Err(Refusal::Timeout),
@@ -363,8 +363,7 @@ async fn admit_tcp(
 
     let connection = TcpConnection::start(output, remote, alpn, false, limits, registry, faults);
     connection.on_rtt(handshake_time);
-    let connection = Connection::new(RawConnection::Tcp(connection), peer, alpn, tls.open_connections(), None);
-    Ok(connection.with_key_exchange(verification.is_post_quantum()))
+    Ok(Connection::new(RawConnection::Tcp(connection), peer, alpn, tls.open_connections(), None))
 }
 
 fn tcp_refusal(error: &io::Error) -> Refusal {

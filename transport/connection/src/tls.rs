@@ -1,7 +1,6 @@
 //! TLS 1.3 with mutual authentication: the settings of rustls and quinn for each handshake, with the keys of QUIC
 //! connection ids and stateless resets.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,8 +18,8 @@ use quinn_proto::transport_parameters::TransportParameters;
 use quinn_proto::{InvalidCid, Side, VarInt};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::server::NoServerSessionStorage;
+use rustls::sign::SingleCertAndKey;
 use rustls::version::TLS13;
 use rustls::{CipherSuite, NamedGroup};
 use starling_identity::PeerIdentity;
@@ -112,11 +111,6 @@ impl Tls {
         self.0.open.last_presented(peer)
     }
 
-    /// Peers whose connections to this node use X25519 alone, because they run an earlier version.
-    pub fn peers_without_post_quantum(&self) -> BTreeSet<SpiffeId> {
-        self.0.open.peers_without_post_quantum()
-    }
-
     /// Closes connections whose certificate is not valid any more. `peers`: those for which no valid one is known. Other
     /// peers have renewed it, so their connections stay open unless their key is revoked. Call it every few seconds,
     /// even without peers.
@@ -198,10 +192,7 @@ impl Tls {
             .with_protocol_versions(&[&TLS13])
             .map_err(tls_error)?
             .with_client_cert_verifier(Arc::new(verifier))
-            .with_cert_resolver(Arc::new(OwnCertificate {
-                certified: Arc::clone(&identity.certified),
-                verification: verification.clone(),
-            }));
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.certified))));
 
         let protocols = if shared.partners.is_some() { Alpn::OF_LINKS } else { Alpn::OF_MEMBERS };
         config.alpn_protocols = protocols.iter().copied().map(Alpn::bytes).collect();
@@ -318,27 +309,11 @@ fn tls13_provider() -> CryptoProvider {
 }
 
 /// aws-lc-rs, with X25519MLKEM768 first, which stays secret when quantum computers exist (draft-ietf-tls-ecdhe-mlkem).
-/// The first message also has a share for X25519, so that peers without the new method need no further round trip.
+/// X25519 stays on offer: an outdated node without the new method can then read its refusal, and renew its certificate.
 pub(crate) fn provider() -> CryptoProvider {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519MLKEM768);
     provider
-}
-
-/// The certificate of this node. Records which key exchange a client prefers, since that is the one that is used.
-#[derive(Debug)]
-struct OwnCertificate {
-    certified: Arc<CertifiedKey>,
-    verification: PeerVerification,
-}
-
-impl ResolvesServerCert for OwnCertificate {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        if hello.named_groups().and_then(<[_]>::first) == Some(&NamedGroup::X25519MLKEM768) {
-            self.verification.set_post_quantum();
-        }
-        Some(Arc::clone(&self.certified))
-    }
 }
 
 /// TLS settings of a dialed QUIC connection that announce only an eighth of the response window in the handshake.

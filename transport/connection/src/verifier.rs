@@ -1,7 +1,6 @@
 //! Verification of a peer's certificate and name in the handshake.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -153,35 +152,19 @@ impl ServerCertVerifier for Verifier {
     verify_signatures!();
 }
 
-/// The findings of a handshake about the peer.
+/// The result of a handshake's verification of the peer; empty until then.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PeerVerification(Arc<Handshake>);
+pub(crate) struct PeerVerification(Arc<Mutex<Option<Result<PeerIdentity, RefusedPeer>>>>);
 
 impl PeerVerification {
     /// Takes the result of the verification; `None` if no certificate was verified.
     pub(crate) fn take(&self) -> Option<Result<PeerIdentity, RefusedPeer>> {
-        self.0.outcome.lock().take()
+        self.0.lock().take()
     }
 
     fn set(&self, outcome: Result<PeerIdentity, RefusedPeer>) {
-        *self.0.outcome.lock() = Some(outcome);
+        *self.0.lock() = Some(outcome);
     }
-
-    /// Whether an accepted peer has used a key exchange that withstands quantum computers.
-    pub(crate) fn is_post_quantum(&self) -> bool {
-        self.0.is_post_quantum.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_post_quantum(&self) {
-        self.0.is_post_quantum.store(true, Ordering::Relaxed);
-    }
-}
-
-#[derive(Debug, Default)]
-struct Handshake {
-    /// Result of the verification; empty until then.
-    outcome: Mutex<Option<Result<PeerIdentity, RefusedPeer>>>,
-    is_post_quantum: AtomicBool,
 }
 
 /// Why a peer is refused: its certificate, or its name.

@@ -42,7 +42,7 @@ pub struct PeerIdentity {
     pub not_before: SystemTime,
     /// Expiry of the certificate.
     pub not_after: SystemTime,
-    /// Id of its gossip key. Certificates of version 0.2.0 do not name it.
+    /// Id of its gossip key. Certificates of 0.1.0 do not name it.
     pub key: Option<NodeId>,
     /// Name of the authority that signed the certificate; empty until [`Trust::check`](crate::Trust::check) sets it.
     pub issuer: Arc<str>,
@@ -247,7 +247,7 @@ pub fn write_gossip_key(key: &[u8]) -> Vec<u8> {
     der
 }
 
-/// The service account that a pod has joined with. `None` for hosts, and for certificates from older enrollers.
+/// The service account that a pod has joined with. `None` for hosts, and for certificates that were issued before 0.2c.
 pub fn read_service_account(der: &[u8]) -> Result<Option<ServiceAccount>, RefusedCertificate> {
     let malformed = || RefusedCertificate::new(Refusal::BadCertificate, "the service account in it is malformed");
     let certificate = parse(der)?;

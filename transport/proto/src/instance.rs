@@ -142,8 +142,7 @@ impl Port {
 
     /// The number of the endpoint at this further port of an instance. The default port has the instance's own number.
     ///
-    /// The port number is in the upper 16 bits, bit 15 marks UDP, and the rest is `instance`. Nodes of earlier releases
-    /// know no instance with such a number, so they ignore the endpoint's health notices and breaker trips.
+    /// The port number is in the upper 16 bits, bit 15 marks UDP, and the rest is `instance`.
     #[must_use]
     pub fn endpoint_number(self, instance: u32) -> u32 {
         (u32::from(self.number) << PORT_SHIFT) | if self.is_udp { UDP_BIT } else { 0 } | instance

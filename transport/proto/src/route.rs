@@ -13,7 +13,7 @@ const HOUR: u32 = 3_600_000;
 /// The label that turns on session affinity. Its value is a [`SplitBy`]: the keys that keep the requests of one user at one
 /// endpoint.
 ///
-/// The setting is a label, because nodes of earlier releases refuse catalog records with unknown fields.
+/// Catalog records carry the setting as a label.
 pub const SPLIT_BY_LABEL: &str = "starling.mesh/split-by";
 
 /// Label with the version of an instance, by which routes select it.
@@ -127,7 +127,7 @@ pub struct RouteError {
 impl RouteSettings {
     /// Maximum number of retries of a request.
     pub const MAX_RETRIES: u32 = 2;
-    /// No timeout. Encoded as the longest one, since released nodes refuse catalog records with unknown fields.
+    /// No timeout. Encoded as the longest one.
     pub const NO_TIMEOUT: Duration = Duration::from_hours(24);
 
     /// Takes values that are not set from `other`.

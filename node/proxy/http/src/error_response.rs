@@ -52,6 +52,10 @@ impl Failure {
 
     /// Converts the error that a remote node sent in place of a response.
     pub fn from_head(head: v1::ResponseHead) -> Self {
+        starling_proto::until_protocol!(
+            6,
+            "delete both arms for `Refused`, which only 0.5.0 sends, and `ResponseHead.denied`"
+        );
         let code = match ErrorCode::from_name(&head.error) {
             Some(ErrorCode::Refused) if head.denied => ErrorCode::Denied,
             Some(ErrorCode::Refused) if head.over_quota => ErrorCode::Quota,

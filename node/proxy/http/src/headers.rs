@@ -336,7 +336,7 @@ pub fn remove(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool)
     }
 }
 
-/// Converts trailers from the format of the hop. The remote node may be of a version that forwards all fields. Its own
+/// Converts trailers from the format of the hop. A faulty peer may forward any field. Its own
 /// error code is kept.
 pub fn trailers_from_wire(fields: Vec<v1::Header>) -> Result<HeaderMap, InvalidHeader> {
     let mut trailers = from_wire(fields)?;

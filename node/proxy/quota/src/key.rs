@@ -15,8 +15,6 @@ use starling_proto::{HeaderList, header_name, nearest};
 
 /// Key of a limit without `by`.
 pub(crate) const ALL: u64 = 0;
-/// Key under which earlier versions count all values that their table has no room for.
-const OTHER: u64 = 1;
 /// Key of the requests that have none of the attributes.
 pub(crate) const MISSING: u64 = 2;
 
@@ -155,7 +153,6 @@ pub(crate) fn of_values<'v>(mut hasher: SipHasher13, values: impl Iterator<Item 
 pub(crate) fn name(key: u64, caller: &str) -> String {
     match key {
         ALL => "all".to_owned(),
-        OTHER => "(other)".to_owned(),
         MISSING => "(missing)".to_owned(),
         _ if caller.is_empty() => format!("#{:08x}", key >> 32),
         _ => caller.to_owned(),

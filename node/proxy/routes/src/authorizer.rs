@@ -302,7 +302,7 @@ impl Authorizer {
             cause: format!(
                 "{backend} is a backend of {parent}, and admits direct calls that the policies of {parent} deny"
             ),
-            hint: format!("{}; calls from older nodes count as direct", same_rules(parent, backend)),
+            hint: same_rules(parent, backend),
         })
         .collect()
     }

@@ -17,7 +17,6 @@ pub(super) fn tolerated_by(head: &v1::StreamHeader) -> Hold {
         return if head.protocol() == v1::Protocol::Tcp { Hold::None } else { Hold::Connections };
     }
 
-    // A released caller does not say whether its client has called the name or the address of the instance.
     if head.names_instance { Hold::Address } else { Hold::Service }
 }
 

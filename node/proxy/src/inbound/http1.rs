@@ -92,7 +92,7 @@ pub(super) async fn exchange(
 
     forward_response(inbound, &head, &mut exchange, send, observer).await.map_err(ExchangeFailure::DuringResponse)?;
 
-    // Nodes of version 0.2.0 do not name the client's connection. A connection that such a request has authenticated is not
+    // A faulty peer may not name the client's connection. A connection that such a request has authenticated is not
     // pooled, because any other client could get it.
     let authenticates_connection =
         || inbound.head.headers.get_all(Known::Authorization).any(headers::authenticates_connection);

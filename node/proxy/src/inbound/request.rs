@@ -332,14 +332,10 @@ pub(super) fn too_many_interim_responses(inbound: &InboundRequest) -> Failure {
 /// Sends an error response. `load` is the load report of the endpoint, if there is one.
 pub(crate) async fn send_error(send: &mut SendHalf, failure: Failure, load: Option<v1::Load>) {
     let sending = {
-        let is_denied = failure.code == ErrorCode::Denied;
-        let over_quota = failure.code == ErrorCode::Quota;
         let head = v1::ResponseHead {
             status: failure.code.status().into(),
-            // Version 0.2.0 knows neither `Denied` nor `Quota`, so both are sent as `Refused` with a flag.
-            error: if is_denied || over_quota { ErrorCode::Refused } else { failure.code }.as_str().to_owned(),
-            denied: is_denied,
-            over_quota,
+            error: failure.code.as_str().to_owned(),
+            over_quota: failure.code == ErrorCode::Quota,
             link_down: failure.is_link_down,
             headers: failure.headers(),
             detail: failure.detail,

@@ -1,4 +1,4 @@
-//! Translates the errors beyond an importing gateway. Callers of all versions retry and fail over by the error code, and take each
+//! Translates the errors beyond an importing gateway. Callers retry and fail over by the error code, and take each
 //! code to be about the gateway itself.
 
 use starling_balancing::{is_idempotent, is_safe};

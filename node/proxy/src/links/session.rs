@@ -109,7 +109,7 @@ impl Session {
         !self.connection.is_silent() && self.phase() < Phase::Closing && self.connection.close_reason().is_none()
     }
 
-    /// Whether the peer takes bulk connections. Version 0.4.0 does not.
+    /// Whether the peer takes bulk connections. With `mesh.carrier = "quic"`, it does not.
     pub fn takes_bulk(&self) -> bool {
         self.status.lock().session != 0
     }

@@ -223,8 +223,6 @@ impl<'c> ResumedTunnel<'c> {
             return Err(Failure::new(ErrorCode::Refused, detail));
         }
 
-        // The head names no destination on purpose: an older node then refuses it, instead of opening a new connection to
-        // the program.
         self.head.relay = self.context.rng().next_u64();
         let head = v1::StreamHeader { resumes: self.end.tunnel, relay: self.head.relay, ..Default::default() };
 

@@ -64,7 +64,7 @@ impl Parked {
             Self::Client(_, end) => Some(End::Client(ClientEnd::clone(end))),
             Self::Server(_, end) => Some(End::Server(ServerEnd::clone(end))),
             Self::Direct(_) | Self::Ending(_) => None,
-            // Version 0.4.0 would refuse the whole parcel because of a connection without a socket.
+            // A crossing has no socket, and each entry of `connections` needs one.
             Self::Crossing(end) => return message.crossings.push(ServerEnd::clone(end)),
         };
         let unwritten = self.sockets().iter().map(|socket| socket.unwritten.clone()).collect();

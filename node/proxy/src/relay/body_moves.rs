@@ -73,9 +73,9 @@ impl BodyMoves {
             return (send, recv);
         }
 
-        // A released node would count a stream that takes over as a protocol error, so callers wait for this notice.
-        if !connection.moves_bodies() {
-            connection.on_moves_announced();
+        // Callers of 0.5.0 move no request body without this notice.
+        starling_proto::until_protocol!(6, "delete this notice, and `Connection::take_moves_announcement`");
+        if connection.take_moves_announcement() {
             let connection = connection.clone();
             let notice = PauseNotices { moves_bodies: true, ..PauseNotices::default() };
             tokio::spawn(async move { announce(&connection, &notice).await });
@@ -133,10 +133,6 @@ struct Caller {
 
 impl Caller {
     async fn move_request(self, request: Move) -> Option<()> {
-        if !request.connection.moves_bodies() {
-            return None;
-        }
-
         let _permit = self.moves.handovers.acquire()?;
         let moving = async {
             let (send, recv) = self.open(&request.connection).await?;

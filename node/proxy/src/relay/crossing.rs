@@ -102,7 +102,7 @@ impl Crossing<'_> {
         let mut of_server = server.inbox.pause.subscribe();
         // An end drops a notice that arrives before its relay has begun.
         let mut must_repeat = true;
-        // Only a client that does not respond may have finished. Two ends of version 0.4.0 cannot pause if both get a request.
+        // Only a client that does not respond may have finished.
         let mut client_may_have_finished = false;
 
         loop {

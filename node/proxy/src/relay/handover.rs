@@ -26,8 +26,8 @@ use super::notices::Pausable;
 
 /// Number of bytes after which the server's node accepts a handover. A slowed relay has carried more.
 const MIN_RELAYED_BY_SERVER: u64 = 64 << 10;
-/// Number of bytes before the last attempt. Released nodes accept a handover only after they have got 4 MiB.
-const MIN_RELAYED_FOR_RETRY: u64 = 6 << 20;
+/// Maximum number of attempts per relay. Single dials fail on a lossy path.
+const MAX_ATTEMPTS: usize = 4;
 /// Time to wait for the response of the server's node. On timeout the relay stays where it is.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -143,25 +143,19 @@ async fn run_client(
     let HandoverClient { handovers, pool, telemetry, target, head } = client;
     let counts = triggers.counts;
 
-    // Requests a handover once the relay carries bulk data, or is slowed after `min_relayed` bytes. Returns `None` on
-    // failure.
-    let attempt = async |min_relayed| {
-        let slowed = async {
-            wait_for_bytes(counts, min_relayed).await;
-            triggers.slowed().await;
-        };
-        select(pin!(wait_for_bulk_rate(counts, &first)), pin!(slowed)).await;
+    // Requests a handover once the relay carries bulk data, or is slowed. Returns `None` on failure.
+    let attempt = async || {
+        select(pin!(wait_for_bulk_rate(counts, &first)), pin!(triggers.slowed())).await;
 
         let permit = handovers.acquire()?;
         let requesting = Box::pin(request_handover(&pool, &target, head.clone()));
         Some((permit, tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.ok()??))
     };
 
-    // Single dials fail on a lossy path, and a slowed relay needs minutes to reach the size of the last attempt.
     let mut agreed = None;
-    for min_relayed in [0, 0, 0, MIN_RELAYED_FOR_RETRY] {
-        agreed = attempt(min_relayed).await;
-        if agreed.is_some() || counts.total() >= MIN_RELAYED_FOR_RETRY {
+    for _ in 0..MAX_ATTEMPTS {
+        agreed = attempt().await;
+        if agreed.is_some() {
             break;
         }
     }

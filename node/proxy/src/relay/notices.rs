@@ -130,12 +130,9 @@ impl Pauses {
     }
 
     fn deliver(&self, connection: &Connection, message: PauseNotices) {
-        let PauseNotices { notices, slowed, retired, moving, moves_bodies } = message;
+        let PauseNotices { notices, slowed, retired, moving, .. } = message;
         if retired {
             connection.on_retired();
-        }
-        if moves_bodies {
-            connection.on_moves_announced();
         }
         for relay in moving {
             let _ = self.moving.try_send(MovingResponse { connection: connection.clone(), relay });
@@ -164,7 +161,7 @@ async fn delay_restart(ticket: Ticket, connection: Connection) -> ! {
     pending().await
 }
 
-/// Tells a caller that this process is retired. Versions up to 0.4.0 ignore that.
+/// Tells a caller that this process is retired.
 pub(crate) async fn announce_retirement(connection: &Connection) -> Result<(), StreamError> {
     announce(connection, &PauseNotices { retired: true, ..PauseNotices::default() }).await
 }

@@ -13,10 +13,8 @@ pub(super) const HEADER: usize = 12;
 /// Maximum payload of a sent TLS record. Four records fit into the 64 KiB that Linux sends as one packet, which holds only whole
 /// segments: 62,636 bytes with an MTU of 9,000. A second packet for the rest would add half to the cost of a write.
 pub(crate) const RECORD: usize = 15_600;
-/// Maximum payload of a sent frame: with its header it fits one record.
+/// Maximum payload of a frame: with its header it fits one record.
 pub(crate) const MAX_PAYLOAD: usize = RECORD - HEADER;
-/// Maximum payload of a received frame. Earlier releases fill a whole TLS record (RFC 8446, section 5.1).
-const MAX_RECEIVED_PAYLOAD: usize = (16 << 10) - HEADER;
 /// Maximum length of a close reason, in bytes.
 const MAX_REASON: usize = 256;
 const SHORT: ProtocolViolation = ProtocolViolation("a frame is shorter than its kind");
@@ -145,7 +143,7 @@ pub(super) fn parse(input: &mut BytesMut) -> Result<Option<Frame>, ProtocolViola
     let len = (first & 0x00ff_ffff) as usize;
     let stream = StreamId(header.get_u64());
 
-    if len > MAX_RECEIVED_PAYLOAD {
+    if len > MAX_PAYLOAD {
         return Err(ProtocolViolation("a frame is too long"));
     }
     if input.len() < HEADER + len {

@@ -812,7 +812,7 @@ proptest! {
 }
 
 #[test]
-fn frame_of_a_released_node_may_fill_a_whole_tls_record() {
+fn frame_above_the_maximum_payload_closes_the_connection() {
     let window = 1 << 20;
     let bounds = FlowControlLimits {
         first_window: window,
@@ -822,7 +822,7 @@ fn frame_of_a_released_node_may_fill_a_whole_tls_record() {
         ..BOUNDS
     };
 
-    for (len, is_valid) in [(16_372, true), (16_373, false)] {
+    for (len, is_valid) in [(MAX_PAYLOAD, true), (MAX_PAYLOAD + 1, false)] {
         let mut bench = Bench::with(bounds);
         let id = bench.ends[0].open(Direction::Both).unwrap().unwrap();
         let mut input = BytesMut::new();

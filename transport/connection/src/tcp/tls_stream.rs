@@ -351,7 +351,7 @@ mod tests {
         }
     }
 
-    /// Released nodes close the connection if they receive one.
+    /// A resumed session would not verify the peer again.
     #[tokio::test]
     async fn server_sends_no_session_ticket() {
         let [mut client, mut server] = pair(Alpn::Data).await;

@@ -20,7 +20,6 @@ over_each_carrier!(
     paused_listener_neither_accepts_nor_refuses_clients,
     connections_are_limited_and_refusals_counted,
     one_peer_cannot_take_the_connections_of_others,
-    key_exchange_withstands_quantum_computers_except_with_older_peers,
 );
 
 const NAME: &str = "spiffe://demo.example/node/mallory";
@@ -171,27 +170,6 @@ async fn peer_with_another_key_type_is_accepted() {
     let Some(Incoming::Data(far)) = far else { panic!("refused") };
     assert_eq!(far.peer().spiffe.to_string(), NAME);
     assert!(far.peer().services.is_empty());
-}
-
-async fn key_exchange_withstands_quantum_computers_except_with_older_peers(over: TransportMode) {
-    let mesh = Mesh::new();
-    let tls = mesh.tls("web-1");
-    let mut listener = listener(&tls, &Limits::default());
-    let address = listener.local_addr();
-    let new = connect(&mesh.dialer_over("web-2", over), address, Alpn::Data, &mut listener).await;
-    assert!(tls.peers_without_post_quantum().is_empty());
-    let certificate = Some(signed(&mesh.authority(), &params(NAME)));
-    let dial = async {
-        if over == TransportMode::Quic {
-            let client = hostile::client(certificate, b"starling/1");
-            (Some(client.connect(address, "localhost").unwrap().await.unwrap()), None)
-        } else {
-            (None, Some(hostile::tcp_client(certificate, b"starling/1", address).await.unwrap()))
-        }
-    };
-    let old = soon("a connection", async { tokio::join!(dial, listener.accept()) }).await;
-    assert_eq!(tls.peers_without_post_quantum(), [NAME.parse().unwrap()].into());
-    drop((new, old));
 }
 
 async fn refused_node_gets_the_reason_when_it_connects(over: TransportMode) {

@@ -78,7 +78,7 @@ fn sign(dir: &Path, params: &CertificateParams) -> (rcgen::Certificate, KeyPair)
     (params.signed_by(&key, &issuer).unwrap(), key)
 }
 
-/// As older nodes, it knows no key exchange but X25519.
+/// Like the first releases, it knows no key exchange but X25519.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     provider.kx_groups = vec![aws_lc_rs::kx_group::X25519];

@@ -17,7 +17,7 @@ use crate::service::State;
 const KEEPERS: usize = 3;
 /// For this long after it has begun to enforce a quota, a node lets requests wait for the counts of others.
 const WARM_UP: Duration = Duration::from_secs(10);
-/// The longest wait for the counts of one node. Earlier versions do not mark the end of their counts.
+/// The longest wait for the counts of one node.
 const COUNTS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The members that take part in the quotas of a service, according to gossip.

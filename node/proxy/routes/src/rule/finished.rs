@@ -22,7 +22,7 @@ const MAX_REFUSAL_GAP: Duration = Duration::from_secs(5);
 /// The name of the backend for other versions that marks a split as finished. `backends` has the names and weights of
 /// the rule's other backends.
 ///
-/// Released commands keep that name when they change a weight, so its hash makes such a split an ordinary one again.
+/// Commands before 0.5.0 kept that name when they changed a weight, so its hash makes such a split an ordinary one again.
 pub fn finished_mark<'b>(backends: impl Iterator<Item = (&'b str, u32)>) -> String {
     let weights: Vec<_> = backends.map(|(name, weight)| format!("{name}={weight}")).collect();
     let hash = Hash::of(weights.join(" ").as_bytes());

@@ -13,8 +13,7 @@ use super::{Backend, Choice, ChoiceOptions, Rule};
 
 /// The `group` of the backend for other versions.
 pub const OTHER_VERSIONS_GROUP: &str = "starling.mesh";
-/// The `kind` of the backend for other versions. Released nodes ignore a backend that is no Service, but refuse an
-/// unknown annotation.
+/// The `kind` of the backend for other versions. Signed routes hold it.
 pub const OTHER_VERSIONS_KIND: &str = "OtherVersions";
 /// The `name` of the backend for other versions, as metrics and reports show it.
 pub const OTHER_VERSIONS: &str = "other-versions";
