@@ -239,7 +239,7 @@ pub(crate) struct Peer {
     pub(crate) wrong_source: Option<(SocketAddr, Instant)>,
     /// Hash of its records in its last packet; 0 if there was none, or if newer records have arrived since.
     pub(crate) catalog_hash: u64,
-    /// Hash of its signed documents; 0 if its version has none, `None` until it has reported one.
+    /// Hash of its signed documents; `None` until it has reported one.
     pub(crate) documents: Option<u64>,
     /// Epochs for which it has another key than this node, as of the last state exchange.
     pub(crate) conflicting_keys: Vec<u32>,

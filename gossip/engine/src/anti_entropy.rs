@@ -104,11 +104,6 @@ impl AntiEntropy {
         self.pushes.add_own(cx);
     }
 
-    /// A notice has delivered a new record.
-    pub(crate) fn on_notice(&mut self, cx: &Context, owner: NodeId, generation: Generation, sequence: u64) {
-        self.pushes.add(owner, (generation, sequence.saturating_sub(1)), cx.now);
-    }
-
     /// Queues a push of the records that a restarted member has sent in its join. That member could not push them
     /// itself, because it knew no other members when it signed them.
     pub(crate) fn on_restarted(&mut self, cx: &Context, owner: NodeId, generation: Generation) {
@@ -249,8 +244,7 @@ impl AntiEntropy {
                         self.pushes.add(owner, (generation, previous), cx.now);
                     }
                     Err(error) if !error.is_owner_fault() => return Err(error.into()),
-                    // An invalid record that its owner signed is not the fault of the sender: released versions forward
-                    // such records.
+                    // An invalid record that its owner signed is not the fault of the sender, whose release may accept it.
                     Ok(_) | Err(_) => {}
                 }
             }
@@ -308,9 +302,7 @@ fn replica(cx: &Context, node: NodeId) -> Option<(ReplicaId, u64)> {
 /// An Ack with the records that the sender of a digest lacks. Owners that the digest does not name are left out,
 /// because the sender could not verify their records.
 fn missing_records(cx: &mut Context, receiver: NodeId, digest: &Digest) -> Option<Bytes> {
-    // Released versions also list earlier generations, so only the last entry of each owner is used.
-    let by_owner = digest.chunk_by(|(left, _), (right, _)| left.node == right.node);
-    let mut owners: Vec<_> = by_owner.filter_map(<[_]>::last).filter(|(id, _)| id.node != receiver).collect();
+    let mut owners: Vec<_> = digest.iter().filter(|(id, _)| id.node != receiver).collect();
     if owners.is_empty() {
         return None;
     }

@@ -15,8 +15,6 @@ use starling_proto::mesh::v1;
 /// Queue limit. When it is reached, the most transmitted notice of the author with the most notices is evicted, so a
 /// flood displaces only its own notices.
 const MAX_BROADCASTS: usize = 256;
-/// Queue limit for notices about records. Anti-entropy delivers the records of evicted notices.
-const MAX_RECORD_BROADCASTS: usize = 32;
 /// Transmissions of an accusation per node. Few are needed: the accusations of one member all say the same, so no single
 /// one has to reach everyone.
 const ACCUSATION_TRANSMISSIONS: u8 = 3;
@@ -24,8 +22,7 @@ const ACCUSATION_TRANSMISSIONS: u8 = 3;
 const MAX_ACCUSATIONS_PER_PACKET: usize = 2;
 
 /// Notices to be rebroadcast, each in a number of packets (memberlist's `TransmitLimitedQueue`). Authors take turns; of
-/// each author the notice with the fewest transmissions goes first. Notices about records come last, so that they never
-/// delay failure detection.
+/// each author the notice with the fewest transmissions goes first.
 #[derive(Debug)]
 pub(crate) struct BroadcastQueue {
     pending: Vec<Broadcast>,
@@ -50,10 +47,6 @@ struct Broadcast {
     rank: usize,
 }
 
-fn is_about_record(notice: &v1::Notice) -> bool {
-    matches!(notice.kind(), v1::NoticeKind::Record | v1::NoticeKind::RecordAnnouncement)
-}
-
 impl BroadcastQueue {
     pub(crate) const fn new(transmissions: u8, period: Duration) -> Self {
         Self { pending: Vec::new(), transmissions, period, next_round: None, last_round: None, dropped: 0 }
@@ -75,10 +68,8 @@ impl BroadcastQueue {
     }
 
     fn push(&mut self, notice: v1::Notice, accused: Option<NodeId>, now: Instant) {
-        let records = self.pending.iter().filter(|broadcast| is_about_record(&broadcast.notice)).count();
-        if self.pending.len() >= MAX_BROADCASTS || (is_about_record(&notice) && records >= MAX_RECORD_BROADCASTS) {
-            // Evict a notice about a record if there is one, and otherwise any notice.
-            self.evict_one(|notice| records == 0 || is_about_record(notice));
+        if self.pending.len() >= MAX_BROADCASTS {
+            self.evict_one();
         }
 
         let len = notice.encoded_len();
@@ -91,18 +82,17 @@ impl BroadcastQueue {
         self.next_round.get_or_insert(earliest);
     }
 
-    fn evict_one(&mut self, may_evict: impl Fn(&v1::Notice) -> bool) {
-        let candidates = || self.pending.iter().enumerate().filter(|(_, broadcast)| may_evict(&broadcast.notice));
-
+    fn evict_one(&mut self) {
         let mut counts: BTreeMap<&Bytes, usize> = BTreeMap::new();
-        for (_, broadcast) in candidates() {
+        for broadcast in &self.pending {
             *counts.entry(&broadcast.notice.author).or_default() += 1;
         }
 
         let Some(top_author) = counts.into_iter().max_by_key(|(_, count)| *count).map(|(author, _)| author) else {
             return;
         };
-        let top_author_notices = candidates().filter(|(_, broadcast)| broadcast.notice.author == *top_author);
+        let top_author_notices =
+            self.pending.iter().enumerate().filter(|(_, broadcast)| broadcast.notice.author == *top_author);
         if let Some(index) = top_author_notices.min_by_key(|(_, broadcast)| broadcast.remaining).map(|(index, _)| index)
         {
             self.pending.swap_remove(index);
@@ -111,16 +101,14 @@ impl BroadcastQueue {
     }
 
     fn sort_by_rank(&mut self) {
-        self.pending.sort_by_key(|broadcast| (is_about_record(&broadcast.notice), Reverse(broadcast.remaining)));
+        self.pending.sort_by_key(|broadcast| Reverse(broadcast.remaining));
         let mut ranks: BTreeMap<Bytes, usize> = BTreeMap::new();
         for broadcast in &mut self.pending {
             let rank = ranks.entry(broadcast.notice.author.clone()).or_default();
             broadcast.rank = *rank;
             *rank += 1;
         }
-        self.pending.sort_by_key(|broadcast| {
-            (is_about_record(&broadcast.notice), broadcast.rank, Reverse(broadcast.remaining))
-        });
+        self.pending.sort_by_key(|broadcast| (broadcast.rank, Reverse(broadcast.remaining)));
     }
 
     /// Takes the notices that fit into `space` bytes of a packet. Each counts as transmitted once.
@@ -302,26 +290,5 @@ mod tests {
         queue.take(1_000);
         queue.add(notice(2, 1), later);
         assert_eq!(queue.next(), Some(later + period));
-    }
-
-    #[test]
-    fn notices_about_records_neither_delay_nor_displace_others() {
-        let now = Instant::now();
-        let of_kind = |kind: v1::NoticeKind, author: u8| v1::Notice {
-            kind: kind.into(),
-            author: vec![author; 16].into(),
-            ..Default::default()
-        };
-        let health = of_kind(v1::NoticeKind::Health, 0);
-
-        let mut queue = BroadcastQueue::new(3, Duration::ZERO);
-        queue.add(health.clone(), now);
-        queue.take(100);
-        for author in (0..=u8::MAX).cycle().take(1_000) {
-            queue.add(of_kind(v1::NoticeKind::Record, author), now);
-        }
-
-        assert_eq!(queue.len(), 1 + MAX_RECORD_BROADCASTS);
-        assert_eq!(queue.take(health.encoded_len() + 3), [health]);
     }
 }

@@ -1,6 +1,6 @@
 //! The service catalog: records that each node signs about itself and its services.
 //!
-//! Records arrive by joins, by notices, by pulls and by anti-entropy. [`Catalog::apply`] verifies and merges them by
+//! Records arrive by joins, by pulls and by anti-entropy. [`Catalog::apply`] verifies and merges them by
 //! their owner's (generation, sequence), so that order and repetition do not matter.
 //!
 //! Merge rules:
@@ -21,6 +21,7 @@ pub mod wire;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+pub(crate) use record::read_node_record;
 #[cfg(any(test, feature = "raw"))]
 pub(crate) use record::signed_bytes;
 pub use record::{

@@ -198,7 +198,7 @@ impl CatalogLoad {
             && let Some(owner) = self.owners.get_mut(&node)
         {
             let member = owner.ask_helper(cx, &self.paused_helpers).unwrap_or_else(|| owner.member_to_ask(cx, node));
-            Pull::start(cx, member, node, Vec::new());
+            Pull::start(cx, member, node);
             owner.stage = Stage::Pulling { until: cx.now + PULL_TIMEOUT };
             owner.attempts += 1;
             self.running_pulls += 1;

@@ -21,6 +21,7 @@ use crate::catalog::Catalog;
 use crate::envelope::{self, MAX_PACKET};
 use crate::keyring::exchange::Exchange;
 use crate::membership::Membership;
+use crate::outdated::OutdatedNodes;
 use crate::size_factor::SizeFactor;
 use crate::swim::SwimIdentity;
 use crate::view::PublishSchedule;
@@ -46,6 +47,7 @@ pub(crate) struct Context {
     pub(crate) size_factor: SizeFactor,
     pub(crate) rng: StdRng,
     pub(crate) admission: Admission,
+    pub(crate) outdated: OutdatedNodes,
     pub(crate) membership: Membership,
     pub(crate) catalog: Catalog,
     pub(crate) broadcasts: BroadcastQueue,
@@ -99,6 +101,7 @@ impl Context {
                 leaving: false,
             },
             admission: Admission::new(config.member_limit),
+            outdated: OutdatedNodes::default(),
             membership: Membership::new(identity, &timings, lifeguard, StdRng::from_rng(&mut rng)),
             catalog: Catalog::new(identity.node_id, identity.generation),
             broadcasts: BroadcastQueue::new(timings.transmissions, timings.gossip_period),
@@ -331,8 +334,6 @@ pub enum Input {
         peer: ConnectedPeer,
         state: v1::JoinState,
     },
-    /// The members that this node knew before its start.
-    StoredMembers(Vec<NodeId>),
     /// Response to an [`Output::Resolve`](crate::Output::Resolve).
     Resolved { members: Vec<v1::MemberState> },
     /// The first live QUIC connection to a node was made, or the last one is gone.
@@ -345,7 +346,7 @@ pub enum Input {
     Pinged { from: NodeId, ping: v1::Ping },
     /// Group keys arrived: from a member over mutual TLS, or (`None`) from this node's operator.
     Keys { from: Option<NodeId>, state: v1::KeyringState },
-    /// An exchange over mutual TLS showed the hash of a member's documents; 0 if its version has none.
+    /// An exchange over mutual TLS showed the hash of a member's documents.
     MemberDocuments { node: NodeId, hash: u64 },
     /// The signed documents of this node changed.
     Documents {
@@ -379,7 +380,7 @@ pub enum Input {
     Leave { reason: String },
 }
 
-/// A request for catalog records.
+/// A request for all catalog records of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pull {
     /// The member to ask.
@@ -388,15 +389,13 @@ pub struct Pull {
     pub at: SocketAddr,
     /// The node whose records are wanted.
     pub owner: NodeId,
-    /// The keys of the wanted records; empty for all.
-    pub keys: Vec<String>,
 }
 
 impl Pull {
     /// Does nothing if `ask` is no member.
-    pub(crate) fn start(cx: &mut Context, ask: NodeId, owner: NodeId, keys: Vec<String>) {
+    pub(crate) fn start(cx: &mut Context, ask: NodeId, owner: NodeId) {
         if let Some(at) = cx.quic_address(ask) {
-            cx.out.push(Output::Pull(Self { ask, at, owner, keys }));
+            cx.out.push(Output::Pull(Self { ask, at, owner }));
         }
     }
 }

@@ -96,7 +96,7 @@ impl VerifiedCredential {
 pub struct ConnectedPeer {
     /// Name in the certificate.
     pub spiffe: SpiffeId,
-    /// Id of the gossip key that the certificate names. Certificates of older versions name none.
+    /// Id of the gossip key that the certificate names. Certificates of 0.1.0 name none.
     pub key: Option<NodeId>,
     /// SHA-256 of the certificate.
     pub fingerprint: [u8; 32],

@@ -183,6 +183,10 @@ impl DiscoveredNodes {
         candidate: Option<(Proof, u64)>,
         at: Instant,
     ) {
+        if cx.outdated.on_reported(&identity, cx.now) {
+            return;
+        }
+
         let (proof, floor) = candidate.unzip();
         if !self.add(by, identity, proof, floor.unwrap_or(0), at) {
             cx.report_violation(by, Violation::UnreachableNodes);

@@ -6,7 +6,7 @@
 mod inbound;
 mod join;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
+use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId, release};
 
 use crate::admission::Peer;
 use crate::anti_entropy::{AntiEntropy, AntiEntropyCounts};
@@ -34,6 +34,7 @@ use crate::first_state::FirstState;
 use crate::keyring::exchange;
 use crate::keyring::exchange::KeyReport;
 use crate::membership::{SwimKind, SwimSend};
+use crate::outdated::OutdatedNode;
 use crate::own_identity::{CredentialAnnouncements, IdentityConflict, Renewal};
 use crate::publisher::Publisher;
 use crate::replication::{DocumentSync, RecordSync};
@@ -81,8 +82,6 @@ pub struct Engine {
     health: ServiceHealth,
     documents: DocumentSync,
     publisher: Publisher,
-    /// The members that this node knew before its start.
-    stored_members: BTreeSet<NodeId>,
     sweep_at: Instant,
 }
 
@@ -98,7 +97,7 @@ impl Engine {
             zone: config.zone.clone(),
             version: config.version.clone(),
             shards: config.shards,
-            protocol_version: crate::view::PROTOCOL_VERSION,
+            protocol_version: release::PROTOCOL,
         };
         let cx = Context::new(config, rng_seed, now);
         let mut engine = Self {
@@ -118,7 +117,6 @@ impl Engine {
             health: ServiceHealth::new(),
             documents: DocumentSync::default(),
             publisher: Publisher::new(cx.this()),
-            stored_members: BTreeSet::new(),
             sweep_at: now,
             cx,
         };
@@ -162,7 +160,6 @@ impl Engine {
             Input::Tick => self.on_tick(),
             Input::Datagram { from, bytes } => self.on_datagram(from, &bytes),
             Input::Joined { peer, state } => self.on_joined(&peer, &state),
-            Input::StoredMembers(members) => self.stored_members = members.into_iter().collect(),
             Input::Resolved { members } => self.on_resolved(&members),
             Input::Link { node, up } => {
                 if self.publisher.set_link(cx, node, up) && up {
@@ -485,7 +482,7 @@ impl Engine {
             {
                 self.withdraw(&other);
             } else {
-                return replication::on_own_record(&mut self.cx, key, signed);
+                return replication::on_own_record(&mut self.cx, signed);
             }
         }
     }
@@ -496,12 +493,38 @@ impl Engine {
             self.next_generation();
         }
         let signed = self.cx.catalog.withdraw(key, &self.cx.local.signing_key);
-        replication::on_own_record(&mut self.cx, key, signed);
+        replication::on_own_record(&mut self.cx, signed);
     }
 
     /// An encoded record of another node arrived.
     fn on_record(&mut self, owner: NodeId, key: &str, value: &Bytes) -> Result<Change, RecordError> {
-        self.records.on_record(&mut self.cx, &self.discovered, &mut self.certificates, (owner, key), value)
+        let result =
+            self.records.on_record(&mut self.cx, &self.discovered, &mut self.certificates, (owner, key), value);
+        self.expel_outdated_owners();
+        result
+    }
+
+    /// Removes the nodes whose node record has shown an outdated release. They were admitted by a packet, or reported by a
+    /// member, neither of which shows the release.
+    fn expel_outdated_owners(&mut self) {
+        for outdated in self.records.take_outdated() {
+            self.cx.emit(Event::MemberOutdated { name: outdated.name.clone(), version: outdated.version.clone() });
+            self.expel(outdated);
+        }
+    }
+
+    /// Forgets an outdated node, and does not contact it again.
+    fn expel(&mut self, outdated: OutdatedNode) {
+        let node = outdated.identity.node_id;
+        self.cx.outdated.add(outdated, self.cx.now);
+        self.discovered.on_reached(node);
+        self.cx.catalog.forget(node);
+
+        if let Some(identity) = self.cx.admission.get(node).map(|peer| peer.identity) {
+            self.cx.membership.expel(identity, self.cx.now);
+            self.forget(node);
+            self.cx.publish.persist(self.cx.now);
+        }
     }
 
     /// A decoded record of another node arrived. False if it is refused.
@@ -518,6 +541,7 @@ impl Engine {
             self.records.on_record(cx, &self.discovered, &mut self.certificates, (owner, &value.key), &value.encoded)
         };
         let unknown_nodes = self.anti_entropy.on_message(&mut self.cx, from, bytes, merge);
+        self.expel_outdated_owners();
         self.look_up(from, unknown_nodes);
     }
 
@@ -538,9 +562,6 @@ impl Engine {
     fn on_pulled(&mut self, pull: &Pull, values: &[v1::SignedValue]) {
         for value in values.iter().take(MAX_KEYS) {
             _ = self.on_record(pull.owner, &value.key, &value.encode_to_vec().into());
-        }
-        if !pull.keys.is_empty() {
-            return;
         }
 
         // The owner's own response is newer than its last packet, so the hash in that packet is discarded.
@@ -680,6 +701,11 @@ impl Engine {
         expired.map(|(node, peer)| (node, peer.verified.spiffe.clone())).collect()
     }
 
+    /// The nodes that were recently refused because their release is too old.
+    pub fn outdated_nodes(&self) -> impl Iterator<Item = &OutdatedNode> {
+        self.cx.outdated.current(self.cx.now)
+    }
+
     /// The members as they would be written to disk now.
     pub fn snapshot(&self) -> crate::Snapshot {
         crate::publisher::snapshot(&self.cx)
@@ -696,10 +722,9 @@ impl Engine {
         &self.cx.catalog
     }
 
-    /// The response to a `mesh.v1.Pull`: records of one node, all of them or those with these keys.
-    pub fn records_of(&self, owner: NodeId, keys: &[String]) -> Vec<v1::SignedValue> {
-        let values = self.cx.catalog.values_of(owner);
-        values.filter(|value| keys.is_empty() || keys.contains(&value.key)).collect()
+    /// The response to a `mesh.v1.Pull`: all records of one node.
+    pub fn records_of(&self, owner: NodeId) -> Vec<v1::SignedValue> {
+        self.cx.catalog.values_of(owner).collect()
     }
 
     /// Live members whose last packet had another catalog hash than this node's copy of their records, each with its
@@ -720,8 +745,7 @@ impl Engine {
         crate::publisher::lost_endpoints(&self.cx)
     }
 
-    /// Whether, since the start, any member has reported the same signed documents as this node, or runs a version
-    /// without documents.
+    /// Whether, since the start, any member has reported the same signed documents as this node.
     pub const fn are_documents_confirmed(&self) -> bool {
         self.documents.is_confirmed()
     }

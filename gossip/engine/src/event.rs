@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use starling_proto::release::PREVIOUS_RELEASE;
 use starling_proto::{Generation, NodeAddress, NodeId, ServiceName, SpiffeId};
 
 use crate::catalog::wire::WireError;
@@ -46,6 +47,8 @@ pub enum Event {
     },
     /// A member that was down or left for long is no longer listed.
     MemberForgotten { node: NodeId },
+    /// A member or a reported node turned out to run a release that is too old. It is not listed.
+    MemberOutdated { name: String, version: String },
     /// A member restarted: its generation increased.
     MemberRestarted { node: NodeId, name: String, generation: Generation },
     /// A peer joined: states were exchanged over a connection.
@@ -142,6 +145,9 @@ pub enum Event {
 pub enum Refusal {
     #[error("join state of version {0}; this node speaks version 1")]
     Version(u32),
+    /// Nodes of 0.2.0 and later show this text. They take the words `revoked`, `Expired` and `member_limit` for other causes.
+    #[error("the refused node runs Starling {version}; upgrade it to {PREVIOUS_RELEASE} or later")]
+    Outdated { version: String },
     #[error("malformed join state: {0}")]
     Malformed(String),
     #[error("this is the node itself")]
@@ -163,16 +169,8 @@ pub enum Refusal {
         owner: SpiffeId,
         address: SocketAddr,
     },
-    /// Released versions of `check` search this text for `member_limit`.
     #[error("the mesh has {limit} members, which is its fixed member_limit")]
     MemberLimit { limit: usize },
-    /// The peer's `RefusalCode::of_text` recognizes this text and the next by the words `member_limit` and `upgrade`.
-    #[error("the member_limit of older versions is 500; upgrade these members before adding nodes: {names}")]
-    OlderMembers { names: String },
-    #[error(
-        "the mesh has {members} members, and the member_limit of the joining node's version is 500; upgrade that node"
-    )]
-    TooOld { members: usize },
     #[error("too often; try again in a second")]
     TooOften,
 }
@@ -182,7 +180,7 @@ impl Refusal {
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
-            Self::Version(_) => "version",
+            Self::Version(_) | Self::Outdated { .. } => "version",
             Self::Malformed(_) => "malformed",
             Self::Ourselves => "self",
             Self::Credential(_) => "credential",
@@ -190,7 +188,7 @@ impl Refusal {
             Self::OtherKey => "other-key",
             Self::NameTaken { .. } => "name-taken",
             Self::KeyTaken { .. } => "key-taken",
-            Self::MemberLimit { .. } | Self::OlderMembers { .. } | Self::TooOld { .. } => "member-limit",
+            Self::MemberLimit { .. } => "member-limit",
             Self::TooOften => "too-often",
         }
     }

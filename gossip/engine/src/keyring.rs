@@ -47,26 +47,20 @@ pub struct Keyring {
 pub struct HeldKey {
     /// The epoch.
     pub epoch: u32,
-    /// Start of the key's digest; `None` from older versions.
-    pub fingerprint: Option<u32>,
+    /// Start of the key's digest.
+    pub fingerprint: u32,
 }
 
 impl HeldKey {
     /// Keys from the two lists of a message. `prints` is in the order of `epochs`.
     pub fn from_lists<'a>(epochs: &'a [u32], prints: &'a [u32]) -> impl Iterator<Item = Self> + 'a {
-        epochs.iter().enumerate().map(|(index, epoch)| Self { epoch: *epoch, fingerprint: prints.get(index).copied() })
-    }
-
-    /// Same epoch, and no known difference.
-    #[must_use]
-    pub fn matches(&self, other: &Self) -> bool {
-        self.epoch == other.epoch && self.fingerprint.zip(other.fingerprint).is_none_or(|(own, theirs)| own == theirs)
+        epochs.iter().zip(prints).map(|(&epoch, &fingerprint)| Self { epoch, fingerprint })
     }
 
     /// Same epoch, but another key.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        self.epoch == other.epoch && !self.matches(other)
+        self.epoch == other.epoch && self.fingerprint != other.fingerprint
     }
 }
 
@@ -186,7 +180,7 @@ impl Keyring {
     #[must_use]
     pub fn held(&self) -> Vec<HeldKey> {
         let fingerprint = |digest: [u8; 32]| u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
-        let held = |epoch: &Epoch| HeldKey { epoch: epoch.number, fingerprint: Some(fingerprint(epoch.digest())) };
+        let held = |epoch: &Epoch| HeldKey { epoch: epoch.number, fingerprint: fingerprint(epoch.digest()) };
         self.epochs.iter().map(held).collect()
     }
 

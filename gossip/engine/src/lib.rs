@@ -19,7 +19,7 @@
 //! | `departures` | dials members that are down, lists them as left |
 //! | `own_identity` | refutes suspicions, detects copies of this node |
 //! | `anti_entropy` | pushes new catalog records, and compares catalogs |
-//! | `replication` | spreads catalog records by notices |
+//! | `replication` | merges catalog records, and follows the restarts of their owners |
 //! | `first_state` | asks for a full state if the node has met the mesh without one |
 //! | `catalog_load` | pulls the records that a join left out |
 //! | `service_health` | health of services, load of nodes |
@@ -61,7 +61,7 @@ mod keyring;
 mod lifeguard;
 mod membership;
 mod notice;
-mod older_members;
+mod outdated;
 mod own_identity;
 mod previous_catalog;
 mod publisher;
@@ -95,6 +95,7 @@ pub use keyring::exchange::{KeyReport, PeerKeys};
 pub use keyring::{ChangeError, HeldKey, KeyEntry, Keyring, KeyringError, KeyringStatement, StatementError};
 pub use lifeguard::{Lifeguard, MAX_HEALTH};
 pub use notice::BreakerEvent;
+pub use outdated::OutdatedNode;
 pub use previous_catalog::PreviousCatalog;
 pub use seeds::{Backoff, SeedOutcome, Seeds};
 pub use starling_proto::Services;

@@ -169,6 +169,14 @@ impl Membership {
         self.process_runtime(&result, now);
     }
 
+    /// Removes a member that is up, without telling others that it is down.
+    pub(crate) fn expel(&mut self, identity: MemberIdentity, now: Instant) {
+        let down = Member::new(SwimIdentity(identity), 0, State::Down);
+        let result = self.swim.apply_many(std::iter::once(down), false, &mut self.runtime);
+        self.process_runtime(&result, now);
+        self.forget(identity, now);
+    }
+
     /// Replaces the identity of this node.
     ///
     /// foca is rebuilt with its members, but without its queue of updates: a node that others listed as down mostly has

@@ -7,7 +7,6 @@ use prost::Message;
 use starling_proto::mesh::v1;
 use starling_proto::{EndpointKey, Generation, MemberIdentity, NodeId, ServiceName, decode};
 
-use crate::catalog::Key;
 use crate::{PublicKey, Rejection, SigningKey};
 
 /// Maximum size of a notice's body, in bytes: with its signature it must fit into a datagram.
@@ -21,10 +20,6 @@ pub(crate) enum NoticeBody {
     Accusation { accused: MemberIdentity, incarnation: u16, clear: bool },
     /// The author leaves gracefully.
     Departure { identity: MemberIdentity, reason: String },
-    /// A catalog record of the author: an encoded `SignedValue` with its key.
-    Record { key: String, sequence: u64, value: Bytes },
-    /// A record of the author is now at this sequence. Sent for records too large for a notice.
-    Announcement { key: String, sequence: u64 },
     /// The health of one of the author's service instances changed.
     Health(HealthChange),
     /// The author's overload state changed. `counter` is the author's packet counter at that time: only packets with a
@@ -127,6 +122,12 @@ pub(crate) fn author(notice: &v1::Notice) -> Result<NodeId, Rejection> {
     NodeId::try_from(&notice.author[..]).map_err(|_| Rejection::BadNotice)
 }
 
+/// Whether a notice carries or announces a catalog record. 0.5.0 sends these, but also pushes each record.
+pub(crate) const fn is_about_record(notice: &v1::Notice) -> bool {
+    starling_proto::until_protocol!(6, "delete `is_about_record`");
+    matches!(notice.kind, 5 | 6)
+}
+
 pub(crate) fn is_signed_by(notice: &v1::Notice, public_key: &impl PublicKey) -> bool {
     public_key.has_signed(&signed_bytes(notice), &notice.signature)
 }
@@ -152,18 +153,6 @@ pub(crate) fn parse(notice: &v1::Notice) -> Result<NoticeBody, Rejection> {
                 return Err(Rejection::BadNotice);
             }
             Ok(NoticeBody::Departure { identity, reason: printable(&body.reason) })
-        }
-        Ok(v1::NoticeKind::Record) => {
-            let value: v1::SignedValue = body("SignedValue", notice)?;
-            if value.owner != notice.author {
-                return Err(Rejection::BadNotice);
-            }
-            Ok(NoticeBody::Record { key: value.key, sequence: value.sequence, value: notice.body.clone() })
-        }
-        Ok(v1::NoticeKind::RecordAnnouncement) => {
-            let body: v1::RecordAnnouncement = body("RecordAnnouncement", notice)?;
-            Key::parse(&body.key).map_err(|_| Rejection::BadNotice)?;
-            Ok(NoticeBody::Announcement { key: body.key, sequence: body.version })
         }
         Ok(v1::NoticeKind::Health) => {
             let body: v1::HealthFlip = body("HealthFlip", notice)?;

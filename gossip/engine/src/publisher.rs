@@ -313,7 +313,7 @@ impl Publisher {
             since: before.map_or(cx.now, |member| member.since),
             zone: local.zone.clone(),
             version: local.version.clone(),
-            protocol_version: crate::view::PROTOCOL_VERSION,
+            protocol_version: starling_proto::release::PROTOCOL,
             load: local.load,
             flapping: false,
             documents: Some(local.documents),

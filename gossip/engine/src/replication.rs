@@ -1,8 +1,4 @@
-//! Spreads signed documents between nodes, and catalog records by notices, which released nodes rely on.
-//!
-//! - A small record is broadcast in a notice.
-//! - A large one is announced by its sequence, and a node that lacks it pulls it from the sender. The announcement is
-//!   forwarded once the record has arrived, so that the next node can pull it from here.
+//! Merges the catalog records of other nodes, and spreads signed documents.
 //!
 //! The owner of a record is the node that signed it. To pull a record is to request it over QUIC. `RecordSync` handles
 //! records, and `DocumentSync` handles documents.
@@ -11,26 +7,15 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use prost::Message;
-use starling_proto::mesh::v1;
-use starling_proto::{Generation, MemberIdentity, NodeId};
+use starling_proto::{Generation, MemberIdentity, NodeId, release};
 
 use crate::catalog::{Change, NODE_KEY, RecordError};
 use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::discovery::DiscoveredNodes;
-use crate::notice::MAX_BODY;
+use crate::outdated::OutdatedNode;
 use crate::{Output, Pull, Violation};
 
-/// Records up to this size in bytes are broadcast in a notice.
-const MAX_INLINE_RECORD: usize = 600;
-/// Time for a pull from the sender of an announcement, then for one from the owner. After that anti-entropy delivers
-/// the record.
-const PULL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Announced records that have not arrived yet ...
-const MAX_ANNOUNCED: usize = 256;
-/// ... in all and per owner.
-const MAX_ANNOUNCED_PER_OWNER: usize = 32;
 /// Time for which the services of a node stay known after it took a new generation, unless their records arrive before.
 const PREVIOUS_GENERATION_TTL: Duration = Duration::from_secs(10);
 
@@ -40,20 +25,12 @@ const RESTART_PULL_DELAY: Duration = Duration::from_secs(1);
 /// Records that this node waits for.
 #[derive(Debug, Default)]
 pub(crate) struct RecordSync {
-    /// By owner and key.
-    announced: BTreeMap<(NodeId, String), AnnouncedRecord>,
     /// Nodes that have records of their previous generation in the catalog, and when those expire.
     previous_generations: BTreeMap<NodeId, Instant>,
     /// Restarted nodes that had services, and when to pull their records.
     restarted: BTreeMap<NodeId, Instant>,
-}
-
-#[derive(Debug)]
-struct AnnouncedRecord {
-    notice: v1::Notice,
-    version: (Generation, u64),
-    timeout: Instant,
-    pulled_from_owner: bool,
+    /// Owners whose node record has just shown an outdated release.
+    outdated: Vec<OutdatedNode>,
 }
 
 impl RecordSync {
@@ -91,7 +68,9 @@ impl RecordSync {
                 cx.publish.records(owner);
                 self.limit_previous_generation(cx, owner);
                 certificates.check_service(cx, owner, key);
-                self.forward_announcement(cx, owner, key);
+                if key == NODE_KEY {
+                    self.outdated.extend(outdated_owner(cx, discovered, owner));
+                }
             }
             Ok(Change::Unchanged | Change::Stale) => {}
             Err(error) => {
@@ -104,43 +83,8 @@ impl RecordSync {
         result
     }
 
-    /// Handles the announcement of a record's new sequence, which `sender` forwarded. `entry` is the owner and key of the
-    /// record. Pulls the record if it is missing here.
-    pub(crate) fn on_announcement(
-        &mut self,
-        cx: &mut Context,
-        sender: NodeId,
-        notice: &v1::Notice,
-        entry: (NodeId, String),
-        sequence: u64,
-    ) {
-        let owner = entry.0;
-        let version = (Generation(notice.generation), sequence);
-        if cx.catalog.sequence(owner, &entry.1) >= Some(version) {
-            cx.rebroadcast(owner, notice);
-            return;
-        }
-
-        let of_owner = self.announced.range((owner, String::new())..).take_while(|((other, _), _)| *other == owner);
-        let is_full = self.announced.len() >= MAX_ANNOUNCED || of_owner.count() >= MAX_ANNOUNCED_PER_OWNER;
-        if is_full && !self.announced.contains_key(&entry) {
-            return;
-        }
-
-        Pull::start(cx, sender, owner, vec![entry.1.clone()]);
-        let timeout = cx.now + PULL_TIMEOUT;
-        let pulled_from_owner = sender == owner;
-        self.announced.insert(entry, AnnouncedRecord { notice: notice.clone(), version, timeout, pulled_from_owner });
-    }
-
-    /// After a record has arrived, forwards the waiting announcement of that version or of an older one.
-    fn forward_announcement(&mut self, cx: &mut Context, owner: NodeId, key: &str) {
-        let Some(version) = cx.catalog.sequence(owner, key) else { return };
-        let entry = (owner, key.to_owned());
-        if let Some(record) = self.announced.get(&entry).filter(|record| record.version <= version) {
-            cx.rebroadcast(owner, &record.notice);
-            self.announced.remove(&entry);
-        }
+    pub(crate) fn take_outdated(&mut self) -> Vec<OutdatedNode> {
+        std::mem::take(&mut self.outdated)
     }
 
     /// A node proved its identity. After a restart the records of its earlier generation are void.
@@ -172,51 +116,51 @@ impl RecordSync {
 
     /// When to call [`Self::poll`] and [`Self::end_previous_generations`].
     pub(crate) fn next(&self) -> Option<Instant> {
-        let timeouts = self.announced.values().map(|record| record.timeout);
-        timeouts.chain(self.previous_generations.values().chain(self.restarted.values()).copied()).min()
+        self.previous_generations.values().chain(self.restarted.values()).copied().min()
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context) {
-        // A record that the sender did not deliver in time is pulled from its owner, once.
         let now = cx.now;
-        self.announced.retain(|_, record| record.timeout > now || !record.pulled_from_owner);
-        for ((owner, key), record) in self.announced.iter_mut().filter(|(_, record)| record.timeout <= now) {
-            record.timeout = now + PULL_TIMEOUT;
-            record.pulled_from_owner = true;
-            Pull::start(cx, *owner, *owner, vec![key.clone()]);
-        }
-
         for (owner, _) in self.restarted.extract_if(.., |_, due| *due <= now) {
             if cx.admission.get(owner).is_some_and(|peer| peer.state.is_up() && !peer.has_same_records(&cx.catalog)) {
-                Pull::start(cx, owner, owner, Vec::new());
+                Pull::start(cx, owner, owner);
             }
         }
     }
+}
+
+/// The owner of a node record, if that shows an outdated release. The record of an earlier generation does not count,
+/// because the node may have been upgraded since.
+fn outdated_owner(cx: &Context, discovered: &DiscoveredNodes, owner: NodeId) -> Option<OutdatedNode> {
+    let record = cx.catalog.node_record(owner)?;
+    if release::is_supported(record.protocol_version, &record.version) {
+        return None;
+    }
+
+    let (identity, verified) = if let Some(peer) = cx.admission.get(owner) {
+        (peer.identity, &peer.verified)
+    } else {
+        let candidate = discovered.get(owner)?;
+        (candidate.identity, &candidate.proof.as_ref()?.verified)
+    };
+    let (generation, _) = cx.catalog.sequence(owner, NODE_KEY)?;
+    if generation < identity.generation {
+        return None;
+    }
+
+    Some(OutdatedNode::new(MemberIdentity { generation, ..identity }, verified.spiffe.node(), &record.version))
 }
 
 fn has_services(cx: &Context, node: NodeId) -> bool {
     cx.catalog.services_of(node).next().is_some()
 }
 
-/// Spreads a record that this node signed, or reports why it could not.
-pub(crate) fn on_own_record(cx: &mut Context, key: &str, signed: Result<Bytes, RecordError>) {
-    let encoded = match signed {
-        Ok(encoded) => encoded,
-        Err(error) => return cx.reject_record(cx.this(), error.to_string()),
-    };
-    // A node that is still alone does not broadcast its node record: the seed gets it by the join, and all others by
-    // anti-entropy. Services cannot wait for that.
-    if (key != NODE_KEY || cx.membership.up() > 1)
-        && let Ok(value) = v1::SignedValue::decode(encoded.clone())
-    {
-        if encoded.len() <= MAX_INLINE_RECORD.min(MAX_BODY) {
-            cx.broadcast(v1::NoticeKind::Record, &value);
-        } else {
-            let body = v1::RecordAnnouncement { key: value.key, version: value.sequence };
-            cx.broadcast(v1::NoticeKind::RecordAnnouncement, &body);
-        }
+/// Publishes a record that this node signed, or reports why it could not.
+pub(crate) fn on_own_record(cx: &mut Context, signed: Result<Bytes, RecordError>) {
+    match signed {
+        Ok(_) => cx.publish.endpoints(cx.this()),
+        Err(error) => cx.reject_record(cx.this(), error.to_string()),
     }
-    cx.publish.endpoints(cx.this());
 }
 
 /// Minimum time between two exchanges of this node.
@@ -230,20 +174,24 @@ pub(crate) struct DocumentSync {
     not_before: Option<Instant>,
     /// The last member whose documents differed.
     differing: Option<NodeId>,
-    /// A member has reported the same documents as this node, or runs a version without documents.
+    /// A member has reported the same documents as this node.
     confirmed: bool,
 }
 
 impl DocumentSync {
-    /// A packet or an exchange shows the hash of a peer's documents. It is 0 for versions without documents.
+    /// A packet or an exchange shows the hash of a peer's documents. It is 0 until a node has read its own.
     pub(crate) fn on_hash(&mut self, cx: &mut Context, node: NodeId, hash: u64) {
+        if hash == 0 {
+            return;
+        }
+
         if let Some(peer) = cx.admission.get_mut(node).filter(|peer| peer.documents != Some(hash)) {
             peer.documents = Some(hash);
             cx.publish.member(node, cx.now);
         }
 
         let own = cx.local.documents;
-        if hash != 0 && own != 0 && hash != own {
+        if own != 0 && hash != own {
             self.differing = Some(node);
             self.not_before.get_or_insert(cx.now);
             self.poll(cx);

@@ -9,6 +9,7 @@ mod key_rotation;
 mod large_mesh;
 mod lifeguard;
 mod membership;
+mod outdated;
 mod rejected_packets;
 
 use std::net::SocketAddr;
@@ -179,7 +180,7 @@ impl World {
         for n in 0..self.nodes.len() {
             for (owner, at) in self.nodes[n].engine.out_of_sync_members() {
                 if let Some(index) = self.node_at(at).filter(|index| self.nodes[*index].up) {
-                    let values = self.nodes[index].engine.records_of(owner, &[]);
+                    let values = self.nodes[index].engine.records_of(owner);
                     self.on_records(n, owner, values);
                 }
             }

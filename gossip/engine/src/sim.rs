@@ -277,7 +277,7 @@ impl World {
                 self.request_at(n, at, Purpose::Ping { node, is_suspected: ping.suspected }, |_| Request::Ping(ping));
             }
             Output::Pull(pull) => {
-                let request = Request::Pull { owner: pull.owner, keys: pull.keys.clone() };
+                let request = Request::Pull { owner: pull.owner };
                 self.request_at(n, pull.at, Purpose::Pull(pull), |_| request);
             }
             Output::ExchangeKeys { at, .. } => {
@@ -544,7 +544,7 @@ impl World {
                 self.add_documents(to, held);
                 Response::Documents(self.nodes[to].documents.clone())
             }
-            Request::Pull { owner, keys } => Response::Pulled(self.nodes[to].engine.records_of(owner, &keys)),
+            Request::Pull { owner } => Response::Pulled(self.nodes[to].engine.records_of(owner)),
             Request::AntiEntropy(bytes) => {
                 self.input(to, Input::AntiEntropy { from: self.nodes[from].id, bytes });
                 Response::Received

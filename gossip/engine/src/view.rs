@@ -89,57 +89,23 @@ pub struct Member {
     pub zone: Arc<str>,
     /// The software version; empty if unknown.
     pub version: String,
-    /// Revision of the rules that the member enforces; 0 if unknown.
+    /// The [protocol number](starling_proto::release::PROTOCOL); 0 if unknown.
     pub protocol_version: u32,
     /// The last reported load.
     pub load: v1::LoadSummary,
     /// The member repeatedly fails probes and refutes each suspicion. Its endpoints are marked unhealthy in
     /// [`View::services`] where a service has others.
     pub flapping: bool,
-    /// Hash of its signed documents; 0 if its version knows none, `None` until it has reported one.
+    /// Hash of its signed documents; `None` until it has reported one.
     pub documents: Option<u64>,
     /// The member's certificate; `None` for this node.
     pub certificate: Option<Certificate>,
 }
 
 impl Member {
-    /// Whether the member is up and has not confirmed the documents with this hash. False for versions without documents.
+    /// Whether the member is up and has not confirmed the documents with this hash.
     pub fn may_lack_documents(&self, hash: u64) -> bool {
-        self.state.is_up() && self.documents != Some(0) && self.documents != Some(hash)
-    }
-}
-
-/// The [`Member::protocol_version`] of this program.
-pub(crate) const PROTOCOL_VERSION: u32 = 5;
-
-/// False if a [`Member::protocol_version`] admits only 500 members.
-pub(crate) const fn supports_large_meshes(protocol_version: u32) -> bool {
-    !matches!(protocol_version, 1..=4)
-}
-
-impl Member {
-    /// False if the member's version lets a route bypass the policies and the quota of the called service.
-    #[must_use]
-    pub const fn protects_routes(&self) -> bool {
-        self.protocol_version != 1
-    }
-
-    /// False if its version knows no instance names, further ports or strict health checks.
-    #[must_use]
-    pub const fn knows_instances(&self) -> bool {
-        !matches!(self.protocol_version, 1 | 2)
-    }
-
-    /// False if its version cannot read a quota with `overrides`, `burst` or `headers`.
-    #[must_use]
-    pub const fn reads_quota_plans(&self) -> bool {
-        !matches!(self.protocol_version, 1..=3)
-    }
-
-    /// False if its version admits only 500 members.
-    #[must_use]
-    pub const fn supports_large_meshes(&self) -> bool {
-        supports_large_meshes(self.protocol_version)
+        self.state.is_up() && self.documents != Some(hash)
     }
 }
 

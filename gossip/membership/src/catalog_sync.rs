@@ -68,7 +68,7 @@ impl CatalogSync {
         let differing = engine.out_of_sync_members();
         for _ in 0..MAX_PULLS_PER_STEP {
             let Some((owner, at)) = self.resync.poll(&differing, now) else { return };
-            self.pull(Pull { ask: owner, at, owner, keys: Vec::new() });
+            self.pull(Pull { ask: owner, at, owner });
         }
     }
 
@@ -82,7 +82,7 @@ impl CatalogSync {
 
         let counters = Arc::clone(&self.shared.counters);
         self.shared.peers.spawn(|peers| async move {
-            let pulled = peers.pull(pull.at, pull.owner, pull.keys.clone()).await;
+            let pulled = peers.pull(pull.at, pull.owner).await;
             match &pulled {
                 Ok(_) => increment(&counters.pulls),
                 Err(error) => tracing::debug!(owner = %pull.owner.short(), %error, "values not pulled"),

@@ -9,7 +9,7 @@
 //! + <authority hash> <seconds of an ephemeral node, or 0> <admitted | seen>
 //! ```
 //!
-//! Released versions skip the second line of a certificate, and write none.
+//! Histories from before 0.5.0 have no second line for a certificate.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -42,7 +42,7 @@ pub struct SeenCertificate {
     pub name: String,
     /// Name of the authority that signed the certificate.
     pub issuer: String,
-    /// SHA-256 of that authority's certificate; `None` if a released version has recorded the certificate.
+    /// SHA-256 of that authority's certificate; `None` if the certificate was recorded before 0.5.0.
     pub authority: Option<Hash>,
     /// End of validity, in Unix seconds.
     pub not_after: u64,

@@ -144,20 +144,20 @@ pub enum ProbeErrorKind {
     Unreachable,
 }
 
-/// Response of a member over QUIC. Older versions do not send all values.
+/// Response of a member over QUIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResponse {
     /// Round-trip time.
     pub round_trip_time: Duration,
     /// Difference between the member's clock and this node's.
-    pub clock_skew: Option<ClockSkew>,
-    /// Group keys of the member, the one in use first. Empty if not sent.
+    pub clock_skew: ClockSkew,
+    /// Group keys of the member, the one in use first.
     pub keys: Vec<HeldKey>,
-    /// Whether a gossip datagram of this node arrived at the member during the probe. `None` from older versions.
-    pub received_gossip: Option<bool>,
+    /// Whether a gossip datagram of this node arrived at the member during the probe.
+    pub received_gossip: bool,
     /// This node's datagrams arrive at the member from this source instead of its address, and are dropped.
     pub wrong_source: Option<SocketAddr>,
-    /// This node's identity as the member knows it. `None` if not sent or unknown.
+    /// This node's identity as the member knows it. `None` if unknown.
     pub known_identity: Option<MemberIdentity>,
 }
 
@@ -241,8 +241,8 @@ pub(crate) async fn clock_offsets(shared: &Shared, max_members: usize) -> Vec<i6
     let mut ahead = Vec::new();
     for member in targets.iter().filter(|member| member.state.is_up()) {
         let response = ping_member(&shared.peers, member.address.quic(), member.id, Instant::now()).await;
-        if let Some(skew) = response.ok().and_then(|response| response.clock_skew) {
-            ahead.push(skew.ahead_ms.saturating_neg());
+        if let Ok(response) = response {
+            ahead.push(response.clock_skew.ahead_ms.saturating_neg());
         }
     }
     ahead
@@ -340,14 +340,12 @@ fn evaluate_response(
     // Both clocks and half the round-trip time are rounded down to milliseconds, so 2 ms are added to the error.
     let clock_skew = ClockSkew { ahead_ms: theirs.saturating_sub(ours), max_error_ms: millis(round_trip_time / 2) + 2 };
 
-    // Older versions send neither their clock nor the age of this node's last datagram.
-    let has_diagnostics = pong.clock != 0;
     let received_gossip = pong.heard_ago_ms.is_some_and(|ago| u128::from(ago) <= (since + round_trip_time).as_millis());
     ProbeResponse {
         round_trip_time,
-        clock_skew: has_diagnostics.then_some(clock_skew),
+        clock_skew,
         keys: HeldKey::from_lists(&pong.key_epochs, &pong.key_prints).collect(),
-        received_gossip: has_diagnostics.then_some(received_gossip),
+        received_gossip,
         wrong_source: pong.wrong_source.parse().ok(),
         known_identity: pong.asker.as_ref().and_then(|wire| MemberIdentity::try_from(wire).ok()),
     }
@@ -365,12 +363,12 @@ mod tests {
         for (clock, round_trip_time, ahead_ms) in [(1_000_010, 20, 0), (1_005_010, 20, 5_000), (970_050, 100, -30_000)]
         {
             let pong = v1::Pong { clock, ..Default::default() };
-            let clock_skew = evaluate_response(&pong, MS(round_trip_time), sent_at, MS(300)).clock_skew.unwrap();
+            let clock_skew = evaluate_response(&pong, MS(round_trip_time), sent_at, MS(300)).clock_skew;
             assert_eq!(clock_skew.ahead_ms, ahead_ms);
             assert!(clock_skew.max_error_ms >= i64::try_from(round_trip_time / 2).unwrap());
         }
         let absurd = v1::Pong { clock: u64::MAX, ..Default::default() };
-        assert!(evaluate_response(&absurd, MS(20), sent_at, MS(300)).clock_skew.unwrap().ahead_ms > 1 << 60);
+        assert!(evaluate_response(&absurd, MS(20), sent_at, MS(300)).clock_skew.ahead_ms > 1 << 60);
     }
 
     #[test]
@@ -397,16 +395,7 @@ mod tests {
             let pong = v1::Pong { clock: 1, heard_ago_ms, ..Default::default() };
             evaluate_response(&pong, MS(20), sent_at, MS(300)).received_gossip
         };
-        assert_eq!(
-            (received_gossip(None), received_gossip(Some(5)), received_gossip(Some(320))),
-            (Some(false), Some(true), Some(true))
-        );
-        assert_eq!(received_gossip(Some(5_000)), Some(false));
-    }
-
-    #[test]
-    fn response_of_an_older_version_has_no_clock_and_keys() {
-        let response = evaluate_response(&v1::Pong::default(), MS(20), std::time::UNIX_EPOCH, MS(300));
-        assert_eq!((response.clock_skew, response.received_gossip, response.keys.len()), (None, None, 0));
+        assert_eq!((received_gossip(None), received_gossip(Some(5)), received_gossip(Some(320))), (false, true, true));
+        assert!(!received_gossip(Some(5_000)));
     }
 }

@@ -319,7 +319,7 @@ fn pull_response(engine: &Engine, pull: &v1::Pull) -> v1::Pulled {
         room = room.saturating_sub(value.encoded_len());
         room > 0
     };
-    v1::Pulled { values: engine.records_of(owner, &pull.keys).into_iter().take_while(fits).collect() }
+    v1::Pulled { values: engine.records_of(owner).into_iter().take_while(fits).collect() }
 }
 
 fn error_response(code: &str, detail: &str) -> control_response::Kind {

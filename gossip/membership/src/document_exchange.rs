@@ -11,13 +11,13 @@ use starling_documents::{Document, Hash, Page, Revocation, Store};
 use starling_gossip::Input;
 use starling_host::task::spawn;
 use starling_identity::Refusal;
-use starling_proto::ErrorCode;
 use starling_proto::mesh::v1::{
     self, DocumentExchange, control_request, control_response, enroll_request, enroll_response,
 };
+use starling_proto::{ErrorCode, release};
 
 use crate::command::Command;
-use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError, UNKNOWN_REQUEST};
+use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError};
 use crate::documents::Documents;
 use crate::shared::Shared;
 
@@ -88,10 +88,8 @@ pub(crate) fn confirm_documents(shared: &Arc<Shared>, at: SocketAddr) {
 
     let shared = Arc::clone(shared);
     spawn(async move {
-        let exchanged = exchange_documents(&shared, at).await;
-        // Versions without documents do not know the request.
-        if matches!(exchanged, Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST) {
-            shared.documents.confirm();
+        if let Err(error) = exchange_documents(&shared, at).await {
+            tracing::debug!(%at, %error, "signed documents not confirmed");
         }
     });
 }
@@ -200,7 +198,7 @@ pub(crate) async fn enroll_request(
 ) -> Result<enroll_response::Kind, RequestError> {
     let exchange = async {
         let (mut send, mut recv) = connection.open().await?;
-        send.send_head(&v1::EnrollRequest { kind: Some(kind) }).await?;
+        send.send_head(&v1::EnrollRequest { kind: Some(kind), protocol: release::PROTOCOL }).await?;
         send.finish()?;
         let response: v1::EnrollResponse = recv.recv_head(MAX_RESPONSE).await?;
         match response.kind {

@@ -109,7 +109,6 @@ impl Driver {
     async fn run(mut self) {
         // Callers must not wait for a response after the driver has ended.
         let _stopped = self.shared.commands.stop.clone().drop_guard();
-        self.handle_input(Input::StoredMembers(self.persistence.previous_members().ids().collect()));
         self.check_certificates();
         self.handle_input(Input::Tick);
         loop {
@@ -449,7 +448,7 @@ impl Driver {
         v1::Pong {
             clock: clock::now_millis(),
             key_epochs: keys.iter().map(|key| key.epoch).collect(),
-            key_prints: keys.iter().filter_map(|key| key.fingerprint).collect(),
+            key_prints: keys.iter().map(|key| key.fingerprint).collect(),
             heard_ago_ms: heard.map(|ago| u64::try_from(ago).unwrap_or(u64::MAX)),
             ..self.engine.pong(from)
         }

@@ -18,7 +18,7 @@ use starling_documents::{MeshSpec, PublicKey, Store};
 use starling_gossip::View;
 use starling_identity::certificate::read_leaf;
 use starling_identity::enrollment::{self, Binding, CHALLENGE, Proof, VerifiedEnrollment};
-use starling_identity::service_account::{Pod, PodTokenError};
+use starling_identity::service_account::PodTokenError;
 use starling_identity::{CertificateRequest, Enroller, IdentityStore, PeerIdentity, SigningKey};
 use starling_proto::mesh::v1::{self, EnrollRequest, enroll_request, enroll_response};
 use starling_proto::{ErrorCode, MemberIdentity, SpiffeId, TrustDomain, atomic_file, clock, decode};
@@ -245,12 +245,6 @@ impl EnrollmentServer {
         }
 
         let uses = self.tokens.uses_of(request, &pod, &self.config.identity).await;
-        let is_of_other_host = |name: &str, pod: &Pod| {
-            let mut named = view.members.values().filter(|member| member.name == name);
-            named.any(|member| {
-                member.id != request.gossip_key.id() && !self.tokens.uses().is_pod(member.id, &pod.namespace)
-            })
-        };
         let admitted = rules::decide(
             request,
             &Context {
@@ -264,7 +258,6 @@ impl EnrollmentServer {
                 member: &member,
                 pod: &pod,
                 pod_rules: self.config.pods.rules_without_keys().as_ref(),
-                is_of_other_host: &is_of_other_host,
                 uses: &uses,
                 earlier_joins: &self.tokens.uses().by(request.gossip_key),
             },

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use starling_gossip::{Engine, Event, Refusal, Rejection};
 use starling_proto::Port;
+use starling_proto::release::PREVIOUS_RELEASE;
 
 use crate::counters::{Counters, increment};
 
@@ -108,6 +109,9 @@ impl EventLog {
             }
             Event::MemberStable { node, name } => tracing::info!(node = %node.short(), name, "member steady again"),
             Event::MemberForgotten { node } => tracing::info!(node = %node.short(), "member forgotten"),
+            Event::MemberOutdated { name, version } => {
+                tracing::warn!(name, version, "a node is refused; upgrade it to {PREVIOUS_RELEASE} or later");
+            }
             Event::MemberReplaced { node, name, by } => {
                 self.diagnostics.clear(DiagnosticKind::DuplicateName, &name);
                 tracing::info!(node = %node.short(), name, by = %by.short(), "member replaced by another node of its name");
@@ -177,9 +181,8 @@ impl EventLog {
             Refusal::NameTaken { .. } => DiagnosticKind::DuplicateName,
             Refusal::KeyTaken { .. } => DiagnosticKind::DuplicateKey,
             Refusal::MemberLimit { .. } => DiagnosticKind::MemberLimit,
-            Refusal::OlderMembers { .. } | Refusal::TooOld { .. } => DiagnosticKind::OlderVersion,
-            // The node dialed itself through one of its seeds.
-            Refusal::Ourselves => return,
+            // The node dialed itself through one of its seeds. `starling check` gets outdated nodes from the engine.
+            Refusal::Ourselves | Refusal::Outdated { .. } => return,
             // `starling check` names members with expired certificates.
             Refusal::Credential(_)
                 if engine.expired_certificates().iter().any(|(_, expired)| expired.node() == peer) =>
@@ -203,8 +206,6 @@ pub enum DiagnosticKind {
     MemberLimit,
     /// The generation was lower than the mesh remembers: the clock was set back, or the data directory was lost.
     GenerationTooLow,
-    /// A node was refused because it or a member runs a version with a lower member limit.
-    OlderVersion,
     /// A node was refused for another reason.
     JoinRefused,
     /// A member sends messages that no correct node sends.
@@ -216,7 +217,7 @@ impl DiagnosticKind {
     const fn ttl(self) -> Duration {
         match self {
             Self::DuplicateName | Self::DuplicateKey | Self::MemberLimit => REPEATED_TTL,
-            Self::GenerationTooLow | Self::OlderVersion | Self::JoinRefused | Self::ProtocolViolation => TTL,
+            Self::GenerationTooLow | Self::JoinRefused | Self::ProtocolViolation => TTL,
         }
     }
 }

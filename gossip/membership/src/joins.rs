@@ -197,11 +197,18 @@ impl Joiner {
             return Ok(());
         }
 
+        // An outdated node would accept the join, and take this node for its member. It dials by itself once it is upgraded.
+        let Shared { commands, peers, .. } = &*self.shared;
+        if node.is_none()
+            && let Some(refusal) = commands.read(move |engine| outdated_at(engine, at)).await?
+        {
+            return Err(refused_here(&refusal));
+        }
+
         // The state of a large mesh is built only for a peer that can be reached.
         self.shared.pool.connection(at, DialPurpose::Join).await?;
         let _exchange = self.exchanges.token();
 
-        let Shared { commands, peers, .. } = &*self.shared;
         let build =
             move |engine: &Engine| join_state(engine, node, node.is_some() && engine.joins_with_partial_state());
         let own_state = commands.read(build).await?;
@@ -212,7 +219,10 @@ impl Joiner {
         let received = |reply| Command::PeerState { peer, state: Box::new(state), wants_state: false, reply };
         let outcome = commands.ask(received).await?;
 
-        confirm_documents(&self.shared, at);
+        // The documents of an outdated node may be outdated too.
+        if !matches!(outcome, Err(JoinRefusal::Outdated { .. })) {
+            confirm_documents(&self.shared, at);
+        }
         outcome.map(drop).map_err(|refusal| refused_here(&refusal))
     }
 
@@ -330,6 +340,12 @@ impl Joiner {
             (false, _) => {}
         }
     }
+}
+
+/// The refusal of the node at this address, if it is known to be outdated.
+fn outdated_at(engine: &Engine, at: SocketAddr) -> Option<JoinRefusal> {
+    let node = engine.outdated_nodes().find(|node| node.identity.address.quic() == at)?;
+    Some(JoinRefusal::Outdated { version: node.version.clone() })
 }
 
 fn is_refused_for(error: &RequestError, reason: &JoinRefusal) -> bool {

@@ -62,7 +62,7 @@ impl MemberIndex {
     }
 
     /// The member at the other end of a connection, with its QUIC address. It is found by the key in the certificate, or
-    /// by the name for older certificates, which name no key.
+    /// by the name for certificates of 0.1.0, which name no key.
     pub(super) fn of_peer(&self, peer: &PeerIdentity) -> Option<(NodeId, SocketAddr)> {
         let id = peer.key.or_else(|| self.by_name.get(&peer.spiffe).copied())?;
         Some((id, self.by_id.get(&id)?.quic()))

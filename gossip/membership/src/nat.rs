@@ -3,7 +3,6 @@
 //! connection that such a member has opened.
 //!
 //! The side that sees the translated address offers a tunnel with an empty packet, and the other side responds with one.
-//! Older versions ignore the offer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

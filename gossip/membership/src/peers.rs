@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use crate::command::{Command, Commands};
 use crate::control_pool::{ControlPool, DialPurpose};
-use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError, TRANSFER_TIMEOUT, UNKNOWN_REQUEST};
+use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError, TRANSFER_TIMEOUT};
 use crate::member_index::SharedMemberIndex;
 use crate::remote_read::RemoteReadError;
 
@@ -82,13 +82,8 @@ impl Peers {
     }
 
     /// Requests values of a node from the node at a QUIC address: those with the given keys, or all.
-    pub(crate) async fn pull(
-        &self,
-        at: SocketAddr,
-        owner: NodeId,
-        keys: Vec<String>,
-    ) -> Result<Vec<v1::SignedValue>, RequestError> {
-        let pull = v1::Pull { keys, owner: owner.to_bytes() };
+    pub(crate) async fn pull(&self, at: SocketAddr, owner: NodeId) -> Result<Vec<v1::SignedValue>, RequestError> {
+        let pull = v1::Pull { owner: owner.to_bytes() };
         match self.request(at, control_request::Kind::Pull(pull)).await?.1 {
             control_response::Kind::Pulled(pulled) => Ok(pulled.values),
             _ => Err(RequestError::UnexpectedResponse),
@@ -165,11 +160,7 @@ impl Peers {
             }
         };
 
-        let is_transfer = match &request.kind {
-            Some(control_request::Kind::Join(_)) => true,
-            Some(control_request::Kind::Pull(pull)) => pull.keys.is_empty(),
-            _ => false,
-        };
+        let is_transfer = matches!(request.kind, Some(control_request::Kind::Join(_) | control_request::Kind::Pull(_)));
         if is_transfer && connection.age() < NEW_CONNECTION_AGE {
             return self.run_on(connection, TRANSFER_TIMEOUT, exchange).await;
         }
@@ -250,9 +241,6 @@ impl Peers {
         match self.request(at, control_request::Kind::History(query)).await {
             Ok((peer, control_response::Kind::History(report))) if self.member_id(&peer) == Some(node) => Ok(report),
             Ok(_) => Err(RemoteReadError::Unreachable(RequestError::UnexpectedResponse.to_string())),
-            Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {
-                Err(RemoteReadError::Refused(starling_proto::NO_HISTORY.to_owned()))
-            }
             Err(RequestError::Response(error)) => Err(RemoteReadError::Refused(error.detail)),
             Err(error) => Err(RemoteReadError::Unreachable(error.to_string())),
         }

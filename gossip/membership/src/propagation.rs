@@ -1,7 +1,7 @@
 //! Asks members whether they have this node's documents and group keys, for commands that wait for a change.
 //!
 //! Gossip spreads a change within seconds, but a node needs minutes to receive a packet from each member of a large mesh.
-//! The query is an ordinary exchange, which older versions support and which also delivers the change.
+//! The query is an ordinary exchange, which also delivers the change.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::command::{Command, Ended};
 use crate::control_pool::DialPurpose;
-use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
+use crate::control_protocol::RequestError;
 use crate::document_exchange::exchange_documents;
 use crate::shared::Shared;
 
@@ -112,15 +112,12 @@ impl Propagation {
                 let (from, state) = peers.exchange_keys(address, own).await?;
                 Input::Keys { from, state }
             }
-            Subject::Documents { .. } => match exchange_documents(&self.shared, address).await {
+            Subject::Documents { .. } => {
+                exchange_documents(&self.shared, address).await?;
                 // The exchange sends at most one page of documents. A member that lacks more pulls them when it sees this
                 // node's hash in the heartbeat.
-                Ok(()) => Input::SendHeartbeat { node },
-                Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {
-                    Input::MemberDocuments { node, hash: 0 }
-                }
-                Err(error) => return Err(error),
-            },
+                Input::SendHeartbeat { node }
+            }
         };
 
         Ok(commands.send(Command::Input(input.into())).await?)

@@ -9,8 +9,8 @@ pub enum RefusalCode {
     KeyTaken,
     /// The mesh has as many members as it can admit.
     MemberLimit,
-    /// This node or some members run a version with a lower member limit.
-    OlderVersion,
+    /// This node's release is too old for the peer.
+    Outdated,
     /// This node's certificate has expired.
     CertificateExpired,
     /// An administrator has revoked this node's key.
@@ -25,20 +25,15 @@ impl RefusalCode {
         match code {
             "name-taken" => Self::NameTaken,
             "key-taken" => Self::KeyTaken,
-            "member-limit" => match Self::of_text(detail) {
-                Self::OlderVersion => Self::OlderVersion,
-                _ => Self::MemberLimit,
-            },
+            "member-limit" => Self::MemberLimit,
+            "version" => Self::Outdated,
             _ => Self::of_text(detail),
         }
     }
 
-    /// Classifies the refusals that have no code of their own in released versions: three share `member-limit`, and a
-    /// refused certificate or credential has only a text.
+    /// Classifies the refusal of a certificate or credential, which has only a text.
     pub(crate) fn of_text(text: &str) -> Self {
-        if text.contains("member_limit") && text.contains("upgrade") {
-            Self::OlderVersion
-        } else if text.contains("Expired") {
+        if text.contains("Expired") {
             Self::CertificateExpired
         } else if text.contains("revoked") {
             Self::Revoked
@@ -59,10 +54,8 @@ mod tests {
     }
 
     #[test]
-    fn refusals_that_share_the_code_member_limit_are_told_apart() {
-        assert_eq!(received(&Refusal::MemberLimit { limit: 500 }), RefusalCode::MemberLimit);
-        assert_eq!(received(&Refusal::TooOld { members: 500 }), RefusalCode::OlderVersion);
-        assert_eq!(received(&Refusal::OlderMembers { names: "a, b".to_owned() }), RefusalCode::OlderVersion);
+    fn refusal_of_an_outdated_release_is_recognized() {
+        assert_eq!(received(&Refusal::Outdated { version: "0.4.0".to_owned() }), RefusalCode::Outdated);
     }
 
     #[test]

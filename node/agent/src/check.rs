@@ -10,6 +10,7 @@ mod ingress;
 mod instances;
 mod links;
 mod protection;
+mod releases;
 mod rules;
 mod size;
 mod tokens;
@@ -24,7 +25,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_admin_server::MeshView;
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use starling_config::ConfigProblem;
-use starling_gossip::{SnapshotMember, State as GossipState, View};
+use starling_gossip::{OutdatedNode, SnapshotMember, State as GossipState, View};
 use starling_history::{EndpointId, LinkReport};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError, stored_seeds};
@@ -115,8 +116,7 @@ impl Checker {
         let view = self.state.membership.view().load_full();
         let is_up = |name: &String| view.members.values().any(|member| member.name == *name && member.state.is_up());
         let up_by_tcp = node_metrics::tcp_only_nodes(&self.state.tls).into_iter().filter(is_up).collect();
-        let classical = self.state.tls.peers_without_post_quantum();
-        let classical = classical.iter().map(|peer| peer.node().to_owned()).filter(is_up).collect();
+        let outdated = self.state.membership.outdated_nodes().await.unwrap_or_default();
         let missing = self.state.membership.missing_members().await.unwrap_or_default();
         let join_attempts = self.join_attempts(&view, &missing);
         let down = view.members.values().filter(|member| member.state == GossipState::Down);
@@ -134,7 +134,7 @@ impl Checker {
             ready: self.state.is_ready(),
             faults: self.state.recent_faults(),
             certificates: certificates::in_use(&self.state, &self.identity),
-            members: self.member_counts(&view, &missing),
+            members: self.member_counts(&view, &missing, &outdated),
             diagnostics: self.state.membership.diagnostics(),
             alone: self.state.is_alone(),
             untrusted: UntrustedNode::find(&join_attempts, &down),
@@ -154,12 +154,12 @@ impl Checker {
             fd_limit: fd_limit::reached_limit(),
             gossip: self.state.config.load().mesh.address().gossip(),
             by_tcp: up_by_tcp,
-            classical,
             access_log: self.state.proxy.telemetry.access_log_failure(),
             connectivity,
         };
 
         let mut reports = rules::evaluate(&facts);
+        reports.extend(releases::check(&view, &outdated));
         reports.extend(invalid_files);
         reports.extend(captured);
         reports.extend(self.state.workload_status.load().checks.iter().cloned());
@@ -333,7 +333,7 @@ impl Checker {
         published.extend(worst.into_keys().map(str::to_owned));
     }
 
-    fn member_counts(&self, view: &View, missing: &[SnapshotMember]) -> MemberCounts {
+    fn member_counts(&self, view: &View, missing: &[SnapshotMember], outdated: &[OutdatedNode]) -> MemberCounts {
         let revocations = self.state.membership.documents().load().revocations();
         let down = |is_revoked: bool| {
             view.members
@@ -343,12 +343,15 @@ impl Checker {
                 .collect()
         };
 
+        // The check `releases` names the outdated ones.
+        let missing = missing.iter().filter(|member| outdated.iter().all(|node| node.identity.node_id != member.id));
+
         MemberCounts {
             listed: view.members.len(),
             up: self.state.others_up(),
             down: down(false),
             revoked: down(true),
-            missing: missing.iter().map(|member| format!("{} ({})", member.name, member.address.quic())).collect(),
+            missing: missing.map(|member| format!("{} ({})", member.name, member.address.quic())).collect(),
         }
     }
 

@@ -101,7 +101,7 @@ async fn connect(to: &TestNode) -> (Dialer, Connection) {
 
 async fn request(connection: &Connection, kind: enroll_request::Kind) -> enroll_response::Kind {
     let (mut send, mut recv) = connection.open().await.unwrap();
-    send.send_head(&v1::EnrollRequest { kind: Some(kind) }).await.unwrap();
+    send.send_head(&v1::EnrollRequest { kind: Some(kind), ..Default::default() }).await.unwrap();
     send.finish().unwrap();
     let response: v1::EnrollResponse = wait_for("a response", recv.recv_head(1 << 20)).await.unwrap();
     response.kind.unwrap()

@@ -30,10 +30,10 @@ async fn probe_of_healthy_nodes_finds_open_paths_and_equal_keys_and_clocks() {
         let response = member.response.as_ref().unwrap();
         assert_eq!(
             (member.gossip_received, response.received_gossip, epochs(&response.keys)),
-            (true, Some(true), vec![1]),
+            (true, true, vec![1]),
             "{member:?}"
         );
-        let clock_skew = response.clock_skew.unwrap();
+        let clock_skew = response.clock_skew;
         assert!(clock_skew.ahead_ms.abs() <= clock_skew.max_error_ms, "{member:?}");
     }
     assert_eq!(a.membership.probe_members(1).await.unwrap().members.len(), 1);
@@ -51,7 +51,7 @@ async fn probe_reports_a_blocked_gossip_port_and_a_killed_node() {
     let connectivity = a.membership.probe_members(10).await.unwrap();
     let member = |name: &str| connectivity.members.iter().find(|member| member.name == name).unwrap();
     let response = member("b").response.as_ref().unwrap();
-    assert_eq!((member("b").gossip_received, response.received_gossip), (false, Some(false)));
+    assert_eq!((member("b").gossip_received, response.received_gossip), (false, false));
     assert!(member("c").response.is_err() && !member("c").gossip_received, "{:?}", member("c"));
     assert!(
         member("c").restarts && !member("b").restarts,

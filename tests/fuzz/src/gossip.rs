@@ -196,19 +196,13 @@ pub(crate) fn notices() -> Vec<v1::Notice> {
     let accusation = v1::Accusation { accused: three.clone(), incarnation: 3, reason: 1, failed: 1, observed: 1 };
     let flip = v1::HealthFlip { service: "ns/default/svc/orders".to_owned(), sequence: 2, ..Default::default() };
     let load = v1::LoadSummary { overload: 90, ..Default::default() };
-    let announcement = v1::RecordAnnouncement { key: "k9".to_owned(), version: 9 };
-    let mut all = vec![
+    vec![
         departure(),
         notice(v1::NoticeKind::Accusation, &accusation),
         notice(v1::NoticeKind::Health, &flip),
         notice(v1::NoticeKind::Overload, &v1::Overload { load: Some(load), counter: 3 }),
-        notice(v1::NoticeKind::RecordAnnouncement, &announcement),
         notice(v1::NoticeKind::Dismissal, &v1::Dismissal { identity: three, ..Default::default() }),
-    ];
-    all.extend(
-        catalog(1).values().filter(|value| value.body.len() < 10).map(|value| notice(v1::NoticeKind::Record, &value)),
-    );
-    all
+    ]
 }
 
 fn notice_seeds() -> Vec<Vec<u8>> {

@@ -184,7 +184,8 @@ fn enrollment_seeds() -> Vec<Vec<u8>> {
         enroll_response::Kind::Error(error),
     ];
     let mut seeds: Vec<_> = contents.iter().map(|content| (1, content.encode_to_vec())).collect();
-    seeds.extend(requests.map(|kind| (0, v1::EnrollRequest { kind: Some(kind) }.encode_to_vec())));
+    seeds
+        .extend(requests.map(|kind| (0, v1::EnrollRequest { kind: Some(kind), ..Default::default() }.encode_to_vec())));
     seeds.extend(responses.map(|kind| (3, v1::EnrollResponse { kind: Some(kind) }.encode_to_vec())));
     seeds.push((2, certificate.to_vec()));
     seeds.into_iter().map(|(kind, bytes)| [&[kind], &bytes[..]].concat()).collect()

@@ -171,7 +171,7 @@ pub struct NodeRecord {
     pub version: String,
     /// Worker threads of the data plane.
     pub shards: u32,
-    /// Revision of the rules that the node enforces.
+    /// The [protocol number](starling_proto::release::PROTOCOL).
     pub protocol_version: u32,
 }
 
@@ -188,7 +188,7 @@ impl Content {
             return if value.body.is_empty() { Ok(Self::Withdrawn) } else { Err(RecordError::WithdrawnBody) };
         }
         match key {
-            Key::Node => node(value.body.clone()).map(Self::Node),
+            Key::Node => read_node_record(value.body.clone()).map(Self::Node),
             Key::Service { service, instance } => {
                 let mut record: v1::ServiceRecord = decode("ServiceRecord", value.body.clone())?;
                 // A pod without a port has no protocol. Set one, because `ServiceEntry::read` skips unknown protocols.
@@ -217,7 +217,7 @@ pub(super) fn plain(what: &'static str, text: &str) -> Result<(), RecordError> {
     if text.chars().any(char::is_control) { Err(body(what, "has control characters")) } else { Ok(()) }
 }
 
-fn node(bytes: Bytes) -> Result<NodeRecord, RecordError> {
+pub(crate) fn read_node_record(bytes: Bytes) -> Result<NodeRecord, RecordError> {
     let record: v1::NodeRecord = decode("NodeRecord", bytes)?;
     plain("NodeRecord.name", &record.name)?;
     plain("NodeRecord.zone", &record.zone)?;
@@ -321,7 +321,7 @@ pub enum KeyError {
     /// Empty or longer than [`MAX_KEY`].
     #[error("a key has 1 to {MAX_KEY} bytes, not {0}")]
     Length(usize),
-    /// A character is not allowed. Keys are ASCII, since the chitchat library of released versions slices them by bytes.
+    /// A character is not allowed. Keys are ASCII, since the chitchat library slices them by bytes.
     #[error("a key is made of a-z, 0-9, '.', '_', '-' and '/', and starts with a letter or digit")]
     Character,
     /// `svc/` without the rest of the form.

@@ -1,4 +1,4 @@
-//! Messages of anti-entropy, in the format of chitchat 0.11.2, which released nodes run.
+//! Messages of anti-entropy, in the format of chitchat 0.11.2, which link gateways use too.
 //!
 //! [`decode`] refuses what no honest node sends: tombstones, collection marks, versions that do not rise, duplicates. It
 //! verifies no signatures. Heartbeats are ignored, because SWIM decides which members are alive.

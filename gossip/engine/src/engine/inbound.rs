@@ -11,7 +11,6 @@ use starling_proto::{Generation, MemberIdentity, NodeId};
 
 use super::Engine;
 use crate::admission::{Peer, rank};
-use crate::catalog::Change;
 use crate::context::Context;
 use crate::departures::{self, Pruned};
 use crate::envelope::{self, Opened};
@@ -204,7 +203,7 @@ impl Engine {
     fn on_notice(&mut self, sender: NodeId, notice: &v1::Notice) -> Result<(), Rejection> {
         let cx = &mut self.cx;
         let author = notice::author(notice).inspect_err(|_| cx.report_violation(sender, Violation::Notice))?;
-        if author == cx.this() {
+        if author == cx.this() || notice::is_about_record(notice) {
             return Ok(());
         }
 
@@ -215,41 +214,24 @@ impl Engine {
             return Ok(());
         }
 
-        // Anti-entropy is faster, so most records in notices are known. They are not worth a signature check.
-        let body = notice::parse(notice);
-        if let Ok(NoticeBody::Record { key, sequence, .. }) = &body
-            && cx.catalog.sequence(author, key) >= Some((generation, *sequence))
-        {
-            return Ok(());
-        }
-
         if !notice::is_signed_by(notice, &self.certificates.key(peer.verified.gossip_key)) {
             // An honest member would not have forwarded it.
             cx.report_violation(sender, Violation::ForgedNotice);
             return Err(Rejection::ForgedNotice);
         }
 
-        let body = body.inspect_err(|_| cx.report_violation(author, Violation::Notice))?;
+        let body = notice::parse(notice).inspect_err(|_| cx.report_violation(author, Violation::Notice))?;
         if cx.admission.get_mut(author).is_some_and(|peer| peer.notices.accept(generation, notice.seq).is_ok()) {
-            self.apply_notice(sender, author, notice, body);
+            self.apply_notice(author, notice, body);
         }
         Ok(())
     }
 
     /// Applies a verified notice and forwards it.
-    fn apply_notice(&mut self, sender: NodeId, author: NodeId, notice: &v1::Notice, body: NoticeBody) {
+    fn apply_notice(&mut self, author: NodeId, notice: &v1::Notice, body: NoticeBody) {
         let cx = &mut self.cx;
         let generation = Generation(notice.generation);
         match body {
-            NoticeBody::Announcement { key, sequence } => {
-                self.records.on_announcement(cx, sender, notice, (author, key), sequence);
-            }
-            NoticeBody::Record { key, sequence, value } => {
-                cx.rebroadcast(author, notice);
-                if self.on_record(author, &key, &value) == Ok(Change::Changed) {
-                    self.anti_entropy.on_notice(&self.cx, author, generation, sequence);
-                }
-            }
             NoticeBody::Accusation { accused, incarnation, clear } => {
                 if cx.allow_rebroadcast(author) && self.detector.on_accusation(cx, author, &accused, incarnation, clear)
                 {

@@ -10,22 +10,20 @@ use bytes::Bytes;
 use foca::State as SwimState;
 use prost::Message;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
+use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId, release};
 
 use super::{Engine, identity_of};
 use crate::admission::{Peer, Proof, rank};
-use crate::catalog::{self, MAX_KEYS};
+use crate::catalog::{self, MAX_KEYS, NODE_KEY};
 use crate::departures::Pruned;
 use crate::envelope::VERSION;
 use crate::keyring::exchange;
-use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector, older_members};
+use crate::outdated::OutdatedNode;
+use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector};
 
 /// Maximum size of the records in a join state, in bytes. The receiver reads at most 8 MiB in all, and later requests
 /// whatever did not fit.
 const MAX_STATE_RECORDS: usize = 160 << 10;
-/// The limit of [`MAX_STATE_RECORDS`] for a receiver with protocol version 1 to 3. Such a node considers its catalog
-/// complete after the join, even while records are missing.
-const MAX_STATE_RECORDS_FOR_OLDER: usize = 5 << 20;
 /// Maximum number of records of a state that are verified at once, which takes about 20 ms. The records of the
 /// remaining owners are pulled later.
 const MAX_MERGED_RECORDS: usize = 400;
@@ -74,15 +72,17 @@ impl Engine {
         });
 
         let (records, left_out) = self.records_for_state(receiver, is_partial);
+        starling_proto::until_protocol!(6, "delete `JoinState.member_limit`, without which 0.5.0 refuses node 501");
         v1::JoinState {
             version: VERSION.into(),
+            protocol: release::PROTOCOL,
             identity: Some((&local.identity).into()),
             incarnation: cx.membership.incarnation().into(),
             credential: local.credential.clone(),
             counter_floor: local.counter,
             remembered_generation: known.map_or(0, |peer| peer.identity.generation.0),
             key_epochs: local.keyring.epochs().collect(),
-            key_prints: local.keyring.held().iter().filter_map(|key| key.fingerprint).collect(),
+            key_prints: local.keyring.held().iter().map(|key| key.fingerprint).collect(),
             members: members.collect(),
             records,
             left_out,
@@ -102,10 +102,7 @@ impl Engine {
         let admitted = |owner: &NodeId| cx.admission.get(*owner).is_some();
         let others = cx.catalog.owners().filter(|owner| !is_partial && admitted(owner) && Some(*owner) != receiver);
 
-        let description = receiver.and_then(|node| cx.catalog.node_record(node));
-        let is_older = description.is_some_and(|record| matches!(record.protocol_version, 1..=3));
-        let mut room = if is_older { MAX_STATE_RECORDS_FOR_OLDER } else { MAX_STATE_RECORDS };
-
+        let mut room = MAX_STATE_RECORDS;
         let mut records = Vec::new();
         let mut left_out: BTreeSet<_> = if is_partial { BTreeSet::new() } else { self.load.missing().collect() };
         for owner in receiver.filter(admitted).into_iter().chain([cx.this()]).chain(others) {
@@ -286,8 +283,44 @@ impl Engine {
             self.departures.on_name_taken(&self.cx, holder, identity);
         }
         capacity?;
-        older_members::check_join(&self.cx, &self.stored_members, identity.node_id, state)?;
+        self.check_release(&identity, &peer.spiffe, state)?;
         Ok((proof, identity, incarnation))
+    }
+
+    /// Refuses a node whose release is too old.
+    fn check_release(
+        &mut self,
+        identity: &MemberIdentity,
+        name: &SpiffeId,
+        state: &v1::JoinState,
+    ) -> Result<(), Refusal> {
+        let own_record = state
+            .records
+            .iter()
+            .find(|record| record.key == NODE_KEY && record.owner[..] == identity.node_id.as_bytes()[..]);
+        let description = own_record.and_then(|record| catalog::read_node_record(record.body.clone()).ok());
+
+        // Without a number in the state, only the node record tells. If that did not fit, it is checked when it arrives.
+        starling_proto::until_protocol!(6, "refuse a state without a protocol number");
+        if state.protocol == 0 && description.is_none() {
+            return Ok(());
+        }
+
+        let protocol = description.as_ref().map_or(state.protocol, |record| record.protocol_version);
+        let version = description.map_or_default(|record| record.version);
+        if release::is_supported(protocol, &version) {
+            return Ok(());
+        }
+
+        let outdated = OutdatedNode::new(*identity, name.node(), &version);
+        let refusal = Refusal::Outdated { version: outdated.version.clone() };
+
+        // A restored backup must not displace the member that was upgraded since.
+        if self.cx.admission.get(identity.node_id).is_none_or(|known| known.identity.generation <= identity.generation)
+        {
+            self.expel(outdated);
+        }
+        Err(refusal)
     }
 
     /// Checks that the key does not belong to another node. If it seems to, that owner is pinged: its response proves
@@ -363,6 +396,7 @@ impl Engine {
         let node = identity.node_id;
         self.first_state.on_member_admitted(cx.now);
         self.departures.on_admitted(node);
+        cx.outdated.remove(node);
         cx.membership.report_again(node);
         self.certificates.check_all_services(cx, node);
         cx.publish.member(node, cx.now);

@@ -77,7 +77,7 @@ fn rounds_deliver_what_was_missed_in_a_short_outage() {
         world.offer(n % 3, &format!("s{n}"));
     }
     world.run_for(secs(2));
-    assert!(!catalogs_are_equal(&world), "notices cannot carry so many records");
+    assert!(!catalogs_are_equal(&world), "the pushes were lost");
 
     world.settings.has_anti_entropy = true;
     world.expect_within(secs(5), catalogs_are_equal);
@@ -130,12 +130,6 @@ fn records_of_a_restarted_node_are_pulled_if_no_push_arrives() {
     let mut world = settled_mesh(12);
     restart_with_a_service(&mut world);
     world.settings.has_anti_entropy = false;
-
-    // The queue of notices has no room for so many records.
-    for n in 0..40 {
-        world.offer(1, &format!("s{n}"));
-        world.input(1, Input::Withdraw { key: service(&format!("s{n}")).0 });
-    }
 
     world.dial(1, 0);
     world.expect_within(secs(2), catalogs_are_equal);

@@ -189,7 +189,7 @@ fn load_changes_cause_at_most_one_view_per_second() {
     assert!(view.version - before <= 7, "{}", view.version - before);
 }
 
-/// A record that is too large for a notice.
+/// A record of over 2,000 bytes.
 pub(super) fn large_service(name: &str) -> (String, Bytes) {
     let (key, body) = service(name);
     let mut record = v1::ServiceRecord::decode(body).unwrap();
@@ -206,26 +206,6 @@ fn large_record_reaches_all_nodes_within_two_seconds() {
     world.expect_within(secs(2), |world| (0..25).all(|n| endpoints(world, n, "orders") == 1));
     world.input(3, Input::Withdraw { key });
     world.expect_within(secs(2), |world| (0..25).all(|n| endpoints(world, n, "orders") == 0));
-}
-
-#[test]
-fn pulls_for_announced_records_are_limited_per_owner() {
-    let mut world = World::mesh(2, 3);
-    let owner = *world.nodes[1].engine.identity();
-    let mut asked = 0;
-    for seq in 0..200 {
-        let body = v1::RecordAnnouncement { key: format!("k{seq}"), version: 1_000 };
-        let kind = v1::NoticeKind::RecordAnnouncement;
-        let notice = crate::notice::sign(kind, owner.generation, 1_000 + seq, &body, &key(1)).unwrap();
-        let mut forged = super::Forged::new(&world, 1, 0);
-        forged.packet.notices.push(notice);
-        let from = world.gossip(1);
-        let outputs = world.nodes[0].engine.handle(Input::Datagram { from, bytes: forged.seal() }, world.now);
-        asked += outputs.iter().filter(|output| matches!(output, crate::Output::Pull(_))).count();
-    }
-    assert_eq!(asked, 32);
-    world.run_for(secs(5));
-    assert!(world.all_alive(), "{}", world.table());
 }
 
 #[test]
@@ -318,7 +298,7 @@ fn missing_record_is_detected_by_the_owners_hash() {
     let node = world.nodes[1].id;
     assert_eq!(world.nodes[2].engine.out_of_sync_members().iter().map(|(node, _)| *node).collect::<Vec<_>>(), [node]);
     // The owner delivers the missing record.
-    for value in world.nodes[1].engine.records_of(node, &[]) {
+    for value in world.nodes[1].engine.records_of(node) {
         let key = value.key.clone();
         let value = value.encode_to_vec().into();
         world.input(2, Input::Value { owner: node, key, value });
@@ -355,7 +335,7 @@ fn crowded_mesh() -> World {
     }
     for owner in 1..12 {
         let id = world.nodes[owner].id;
-        let values = world.nodes[owner].engine.records_of(id, &[]);
+        let values = world.nodes[owner].engine.records_of(id);
         world.on_records(0, id, values);
     }
     world
@@ -404,20 +384,20 @@ fn pulls_that_fail_at_once_are_repeated_slowly() {
 }
 
 #[test]
-fn released_node_gets_all_records_with_its_join_and_a_state_is_verified_in_parts() {
+fn state_with_many_records_is_verified_in_parts() {
     let mut world = crowded_mesh();
-    let older = world.add("older");
-    let description = v1::NodeRecord { protocol_version: 3, ..Default::default() };
-    world.input(older, Input::Register { key: "node".to_owned(), body: description.encode_to_vec().into() });
+    let new = world.add("new");
 
-    let request = world.nodes[older].engine.join_state(None);
-    world.input(0, Input::Joined { peer: super::peer("older"), state: request });
-    let state = world.nodes[0].engine.join_state(Some(world.nodes[older].id));
-    assert!(state.left_out.is_empty() && state.records.len() > 3_000);
+    let request = world.nodes[new].engine.join_state(None);
+    world.input(0, Input::Joined { peer: super::peer("new"), state: request });
+    let seed = &world.nodes[0].engine;
+    let records: Vec<_> = seed.catalog().values().collect();
+    assert!(records.len() > 3_000);
+    let state = v1::JoinState { records, left_out: Vec::new(), ..seed.join_state(Some(world.nodes[new].id)) };
 
-    world.input(older, Input::Joined { peer: super::peer("n0"), state });
-    assert!(world.nodes[older].engine.catalog().sizes().0 <= 2_000);
-    world.expect_within(secs(5), |world| has_all_records(world, older, 12));
+    world.input(new, Input::Joined { peer: super::peer("n0"), state });
+    assert!(world.nodes[new].engine.catalog().sizes().0 <= 2_000);
+    world.expect_within(secs(5), |world| has_all_records(world, new, 12));
 }
 
 #[test]
@@ -445,7 +425,7 @@ fn record_that_is_newer_than_the_last_packet_of_its_owner_is_no_difference() {
     let (key, body) = service("orders");
     world.nodes[1].engine.handle(Input::Register { key, body }, world.now);
     let owner = world.nodes[1].id;
-    let values = world.nodes[1].engine.records_of(owner, &[]);
+    let values = world.nodes[1].engine.records_of(owner);
     world.on_records(2, owner, values);
 
     assert_eq!(world.nodes[2].engine.out_of_sync_members(), []);
@@ -717,16 +697,6 @@ fn new_document_reaches_five_hundred_members_within_two_seconds() {
     let took = world.run_until(secs(5), |world| all_have(world, &[NEWS]));
     assert!(took.is_some_and(|took| took < secs(2)), "{took:?}");
     println!("a new document reached 500 members within {took:?}");
-}
-
-#[test]
-fn members_without_documents_are_left_alone() {
-    let mut world = World::mesh(1, 5);
-    world.add_documents(0, BTreeSet::from([FIRST]));
-    let sent = world.nodes[0].sent.control_bytes;
-    world.run_for(secs(20));
-    assert!(world.nodes[1..].iter().all(|node| node.documents.is_empty()));
-    assert!(world.nodes[0].sent.control_bytes < sent + 20_000, "a released version does not know the request");
 }
 
 #[test]

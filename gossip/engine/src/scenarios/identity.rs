@@ -129,7 +129,7 @@ fn credential_of_another_key_introduces_and_moves_no_node() {
     let mut state = world.nodes[1].engine.join_state(None);
     let moved = MemberIdentity { address, generation: Generation(real.generation.0 + 1), ..real };
     state.identity = Some((&moved).into());
-    // Certificates for the name of the member: for another gossip key, and one of an older version, which names none.
+    // Certificates for the name of the member: for another gossip key, and one of 0.1.0, which names none.
     let certificates =
         [ConnectedPeer { key: Some(thief), ..peer("n1") }, ConnectedPeer { fingerprint: [9; 32], ..peer("n1") }];
     for certificate in &certificates {
@@ -242,7 +242,8 @@ fn join_state_with_too_many_records_of_one_owner_is_truncated() {
     let mut state = world.nodes[1].engine.join_state(None);
     let owner = *world.nodes[1].engine.identity();
     let mut catalog = crate::catalog::Catalog::new(owner.node_id, owner.generation);
-    let body = |n: u32| v1::NodeRecord { shards: n, ..Default::default() }.encode_to_vec().into();
+    let protocol_version = starling_proto::release::PROTOCOL;
+    let body = |n: u32| v1::NodeRecord { shards: n, protocol_version, ..Default::default() }.encode_to_vec().into();
     let mut sign = |n| v1::SignedValue::decode(catalog.set("node", body(n), &key(1)).unwrap()).unwrap();
     state.records = (1..=1_000).map(&mut sign).collect();
     world.input(0, Input::Joined { peer: peer("n1"), state });

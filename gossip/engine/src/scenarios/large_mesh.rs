@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use prost::Message;
 use starling_proto::mesh::v1;
 use starling_proto::{MEMBER_LIMIT, NodeId};
 
 use super::{World, secs};
-use crate::catalog::{NODE_KEY, wire};
+use crate::catalog::wire;
 use crate::sim::{credential_for, key, peer};
 use crate::{Input, Output, Refusal, State};
 
@@ -54,13 +53,6 @@ fn respond_to_contacts(world: &mut World, node: usize, members: Range<usize>) ->
     let inputs: Vec<_> = members.filter(|n| contacted.contains(&world.nodes[*n].id)).map(input).collect();
     world.input_all(node, inputs);
     contacted.len()
-}
-
-/// The refusal of a new node whose version has this limit.
-fn refusal(world: &mut World, node: usize, member_limit: u32) -> Option<Refusal> {
-    let state = v1::JoinState { member_limit, ..world.nodes[node].engine.join_state(None) };
-    world.input(SEED, Input::Joined { peer: peer(&world.nodes[node].name), state });
-    world.nodes[SEED].refused.pop()
 }
 
 fn add_stopped(world: &mut World, name: &str) -> usize {
@@ -215,33 +207,11 @@ fn changes_of_many_members_share_views_and_a_join_is_published_at_once() {
 }
 
 #[test]
-fn node_501_is_refused_with_the_names_of_older_members() {
-    let mut world = seed_of(499);
-    let [old, new, stored, other_old] = ["old", "new", "stored", "other-old"].map(|name| add_stopped(&mut world, name));
-    let describe = |world: &mut World, protocol_version| {
-        let record = v1::NodeRecord { name: "old".to_owned(), shards: 1, protocol_version, ..Default::default() };
-        world.input(old, Input::Register { key: NODE_KEY.to_owned(), body: record.encode_to_vec().into() });
-    };
-
-    describe(&mut world, 4);
-    assert_eq!(refusal(&mut world, old, 500), None, "it is node 500");
-    assert_eq!(refusal(&mut world, old, 500), None, "it may join again");
-    assert_eq!(refusal(&mut world, new, 2_000), Some(Refusal::OlderMembers { names: "old".to_owned() }));
-    assert_eq!(refusal(&mut world, other_old, 500), Some(Refusal::TooOld { members: 500 }));
-
-    world.input(SEED, Input::StoredMembers(vec![world.nodes[stored].id]));
-    assert_eq!(refusal(&mut world, stored, 2_000), None);
-
-    describe(&mut world, 5);
-    assert_eq!(refusal(&mut world, old, 2_000), None);
-    assert_eq!(refusal(&mut world, new, 2_000), None);
-}
-
-#[test]
 fn node_2001_is_refused() {
     let mut world = seed_of(MEMBER_LIMIT);
     assert_eq!(world.nodes[SEED].engine.view().members.len(), 2_000);
 
     let new = add_stopped(&mut world, "new");
-    assert_eq!(refusal(&mut world, new, 2_000), Some(Refusal::MemberLimit { limit: 2_000 }));
+    join(&mut world, SEED, [new], false);
+    assert_eq!(world.nodes[SEED].refused, [Refusal::MemberLimit { limit: 2_000 }]);
 }

@@ -104,7 +104,7 @@ pub(super) enum Request {
     Ping(v1::Ping),
     Keys(v1::KeyringState),
     Documents(BTreeSet<u64>),
-    Pull { owner: NodeId, keys: Vec<String> },
+    Pull { owner: NodeId },
     AntiEntropy(Bytes),
 }
 
@@ -128,7 +128,7 @@ impl Request {
             Self::Ping(ping) => ping.encoded_len(),
             Self::Keys(state) => state.encoded_len(),
             Self::Documents(held) => held.len() * 8,
-            Self::Pull { keys, .. } => 18 + keys.iter().map(|key| key.len() + 2).sum::<usize>(),
+            Self::Pull { .. } => 18,
             Self::AntiEntropy(bytes) => bytes.len(),
         }
     }

@@ -9,7 +9,6 @@ use starling_proto::NodeId;
 use starling_proto::mesh::v1::{self, KeyringState};
 
 use crate::command::Command;
-use crate::control_protocol::RequestError;
 use crate::document_exchange;
 use crate::shared::Shared;
 
@@ -36,10 +35,6 @@ pub(super) fn exchange_keys(shared: &Shared, node: NodeId, at: SocketAddr, state
     shared.peers.spawn(|peers| async move {
         match peers.exchange_keys(at, state).await {
             Ok((from, state)) => peers.report(Command::ExchangeKeys { from, state, reply: None }).await,
-            // An older version, which does not support this request.
-            Err(RequestError::Response(error)) => {
-                tracing::debug!(node = %node.short(), code = error.code, "no group keys");
-            }
             Err(error) => tracing::debug!(node = %node.short(), %error, "group keys not exchanged"),
         }
     });

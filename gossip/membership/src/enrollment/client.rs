@@ -128,7 +128,7 @@ impl EnrollClient {
             mesh.keep_enrollers_of(token);
             let keys = EnrollmentKeys { gossip: gossip_key(dir)?, certificate: SigningKey::generate(), proof: None };
             let proof = enrollment_content::Proof::ServiceAccountToken(token.to_owned());
-            // Older enrollers grant any name that is asked for, so ask for the name that the token implies.
+            // The name tells the enroller whether the pod is a node agent.
             let name = &service_account::read_node_name(token, is_node_agent).unwrap_or_else(|| name.to_owned());
             self.enroll(name, &mesh, &keys, proof, &addresses).await
         };
@@ -433,7 +433,7 @@ pub struct RenewRequest {
     pub certificate: Bytes,
     /// The gossip key in it, which proves that the certificate is the node's.
     pub gossip_key: SigningKey,
-    /// The certificate's own key, for certificates of version 0.2.0, which name no gossip key.
+    /// The certificate's own key, for certificates of 0.1.0, which name no gossip key.
     pub key: Option<SigningKey>,
     /// Documents that the node knows.
     pub documents: Vec<Document>,

@@ -49,8 +49,6 @@ pub(crate) struct Context<'c> {
     pub(crate) pod: &'c Result<PodGrant, Refused>,
     /// Current rules for service accounts; `None` if this enroller admits no pods.
     pub(crate) pod_rules: Option<&'c PodRules>,
-    /// Whether another host has had this name. Pods of the same namespace do not count.
-    pub(crate) is_of_other_host: &'c (dyn Fn(&str, &Pod) -> bool + Sync),
     /// Gossip keys that have used the token or the pod's UID, earliest first.
     pub(crate) uses: &'c [PublicKey],
     /// The tokens that the requesting key has joined with.
@@ -292,7 +290,7 @@ fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_
     let issued = pod.issued;
     let token = UsedToken { id: pod.id, max_uses: 1, expires, namespace, signer: None, issued };
     Ok(Admitted {
-        name: name_of_pod(request, pod, context),
+        name: name_of_pod(request, pod),
         services: services.clone(),
         account: Some(account.clone()),
         forget_after: None,
@@ -300,18 +298,9 @@ fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_
     })
 }
 
-/// The node name for a pod: the requested name in two cases, and otherwise the name derived from the pod.
-///
-/// Agents of older versions ask for the plain name of the pod, and cannot start with another one if it is also their
-/// `node.name`. They get it unless another host has had it. A node agent outlives its pod, so it asks for the name of its
-/// Kubernetes node.
-fn name_of_pod(request: &VerifiedEnrollment, pod: &Pod, context: &Context<'_>) -> String {
-    let is_of_pod = request.name == pod.name && !(context.is_of_other_host)(&request.name, pod);
-    if is_of_pod || pod.node_agent_name().as_ref() == Some(&request.name) {
-        request.name.clone()
-    } else {
-        pod.node_name()
-    }
+/// The node name for a pod. A node agent outlives its pod, so it may ask for the name of its Kubernetes node.
+fn name_of_pod(request: &VerifiedEnrollment, pod: &Pod) -> String {
+    pod.node_agent_name().filter(|name| *name == request.name).unwrap_or_else(|| pod.node_name())
 }
 
 /// Checks that a token has a use left. A node that has joined with it may ask again, because the response may have been
@@ -405,7 +394,7 @@ fn check_key(
     match peer.key {
         Some(key) if key == request.gossip_key.id() => Ok(()),
         Some(_) => Err(Refused::OtherKey),
-        // Certificates of version 0.2.0 name no gossip key, so their own key must sign, too.
+        // Certificates of 0.1.0 name no gossip key, so their own key must sign, too.
         None if is_late => Err(Refused::TooLate(0)),
         None => {
             let own = public_key(certificate).map(PublicKey);
@@ -574,7 +563,6 @@ mod tests {
                 member: &|_| None,
                 pod: &Err(Refused::ServiceAccount),
                 pod_rules: None,
-                is_of_other_host: &|_, _| false,
                 uses: &[],
                 earlier_joins: &[],
             }
@@ -707,17 +695,12 @@ mod tests {
     fn node_of_a_pod_has_a_name_that_no_host_can_have() {
         let mesh = Mesh::new();
         let pod = Ok(pod(&["shop/web"]));
-        let name = |asked: &str, is_of_other_host: bool| {
+        for asked in ["db", "web-0", "web-0.shop.pod"] {
             let request = request(asked, Proof::ServiceAccount(String::new()));
-            let taken = |_: &str, _: &Pod| is_of_other_host;
-            let mut context = Context { pod: &pod, is_of_other_host: &taken, ..mesh.context() };
-            context.uses = &[];
-            decide(&request, &context).unwrap().name
-        };
-        assert_eq!(name("db", false), "web-0.shop.pod");
-        assert_eq!(name("web-0.shop.pod", false), "web-0.shop.pod");
-        // An older agent with this `node.name`.
-        assert_eq!((name("web-0", false), name("web-0", true)), ("web-0".to_owned(), "web-0.shop.pod".to_owned()));
+            let context = Context { pod: &pod, uses: &[], ..mesh.context() };
+            assert_eq!(decide(&request, &context).unwrap().name, "web-0.shop.pod");
+        }
+
         let request = TokenRequest {
             name: "*".to_owned(),
             services: Vec::new(),

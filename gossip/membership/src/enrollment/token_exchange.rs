@@ -23,14 +23,14 @@ use tokio::time::MissedTickBehavior;
 
 use super::rules::{self, Admitted, PodGrant, Refused, UsedToken};
 use super::token_uses::{TokenUses, catalog_key, from_catalog, id};
-use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
+use crate::control_protocol::RequestError;
 use crate::shared::Shared;
 
 /// Interval of looking for enrollers that do not know all uses of tokens.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of uses of join tokens that this enroller registers in the catalog. The oldest is replaced.
 ///
-/// The catalog informs enrollers of older versions, and those that are off now, because all other hosts keep it.
+/// The catalog informs the enrollers that are off now, because all other hosts keep it.
 const MAX_USES_IN_CATALOG: usize = 32;
 /// Timeout of an exchange. A host that joins waits for it.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -184,7 +184,7 @@ impl TokenExchange {
     pub(crate) async fn record_removal(self: &Arc<Self>, node: NodeId) {
         self.uses.mark_removed(node);
         self.uses.save_or_warn().await;
-        // No token has this id, so a released enroller responds with no uses.
+        // No token has this id, so the responses are empty.
         self.send_to_enrollers(v1::TokenUses { uses: Vec::new(), token: node.to_bytes(), removed: node.to_bytes() })
             .await;
     }
@@ -303,14 +303,12 @@ impl TokenExchange {
                 Ok(known.uses)
             }
             Ok(Ok(_)) => Err(RequestError::UnexpectedResponse),
-            // An older version, which reads the catalog.
-            Ok(Err(RequestError::Response(error))) if error.code == UNKNOWN_REQUEST => Ok(Vec::new()),
             Ok(Err(error)) => Err(error),
             Err(_) => Err(RequestError::Timeout(EXCHANGE_TIMEOUT)),
         }
     }
 
-    /// Uses that enrollers have registered in the catalog. Older versions register all uses, and newer ones only the latest.
+    /// The latest uses, which enrollers have registered in the catalog.
     async fn token_uses_in_catalog(&self) -> Vec<TokenUse> {
         let store = self.shared.documents.load();
         let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);

@@ -66,14 +66,6 @@ impl TokenUses {
         self.known.lock().uses.values().filter(|token_use| token_use.gossip_key == key.0[..]).cloned().collect()
     }
 
-    /// Whether a pod of this namespace joined with the key. Older versions did not record the namespace.
-    pub(crate) fn is_pod(&self, key: NodeId, namespace: &str) -> bool {
-        let known = self.known.lock();
-        let mut pods =
-            known.uses.values().filter(|token_use| token_use.pod && [namespace, ""].contains(&&*token_use.namespace));
-        pods.any(|token_use| NodeId::from_public_key(&token_use.gossip_key) == key)
-    }
-
     /// Whether the pod that joined with this key has joined again with another one.
     pub(crate) fn is_replaced(&self, gossip_key: &[u8]) -> bool {
         let known = self.known.lock();

@@ -167,12 +167,8 @@ fn tcp(connectivity: &ConnectivityReport) -> Option<CheckReport> {
 /// Returns two key epochs: this node's current one if the member lacks it, and the member's current one if this node lacks
 /// it.
 fn missing_epochs(connectivity: &ConnectivityReport, response: &ProbeResponse) -> (Option<u32>, Option<u32>) {
-    let missing = |current: Option<&HeldKey>, held: &[HeldKey]| {
-        current.filter(|key| !held.iter().any(|held| held.matches(key))).map(|key| key.epoch)
-    };
-    if response.keys.is_empty() {
-        return (None, None);
-    }
+    let missing =
+        |current: Option<&HeldKey>, held: &[HeldKey]| current.filter(|key| !held.contains(key)).map(|key| key.epoch);
     (missing(connectivity.keys.first(), &response.keys), missing(response.keys.first(), &connectivity.keys))
 }
 
@@ -216,7 +212,7 @@ fn changed_source(member: &MemberProbe, response: &ProbeResponse, own: SocketAdd
     let name = &member.name;
     let address = member.address.gossip();
     let inbound = if member.gossip_received { None } else { member.wrong_source };
-    let outbound = if response.received_gossip == Some(false) { response.wrong_source } else { None };
+    let outbound = if response.received_gossip { None } else { response.wrong_source };
 
     let inbound = inbound.map(|source| format!("{name} ({address}) arrives here from {source}"));
     let outbound = outbound.map(|source| format!("this node ({own}) arrives at {name} from {source}"));
@@ -227,12 +223,12 @@ fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport
     let changed: Vec<String> =
         stable_responses(connectivity).filter_map(|(member, response)| changed_source(member, response, own)).collect();
 
-    // A member without the key cannot decrypt datagrams, and older versions do not report what arrived.
+    // A member without the key cannot decrypt datagrams.
     let observed: Vec<(&MemberProbe, bool)> = stable_responses(connectivity)
         .filter(|(_, response)| missing_epochs(connectivity, response) == (None, None))
-        // A NAT explains both directions, and an older version does not report the source that it sees.
+        // A NAT explains both directions.
         .filter(|(member, response)| changed_source(member, response, own).is_none())
-        .filter_map(|(member, response)| Some((member, response.received_gossip?)))
+        .map(|(member, response)| (member, response.received_gossip))
         .collect();
 
     let name = |member: &MemberProbe| format!("{} ({})", member.name, member.address.gossip());
@@ -289,7 +285,7 @@ fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport
 
 fn clock(connectivity: &ConnectivityReport) -> Vec<CheckReport> {
     let clock_skews: Vec<(&MemberProbe, ClockSkew)> =
-        responses(connectivity).filter_map(|(member, response)| Some((member, response.clock_skew?))).collect();
+        responses(connectivity).map(|(member, response)| (member, response.clock_skew)).collect();
     let hint = "run a time service such as chrony on every host";
     let severity = |ahead: i64, max_error: i64| match ahead.saturating_abs().saturating_sub(max_error) {
         MAX_SKEW_MS.. => Some(CheckState::Failed),
@@ -349,7 +345,7 @@ pub(super) mod tests {
     #[derive(Clone, Copy)]
     struct Observation {
         gossip_received: bool,
-        received_gossip: Option<bool>,
+        received_gossip: bool,
         ahead_ms: i64,
         epochs: [u32; 2],
         /// The member's first key differs from this node's.
@@ -360,7 +356,7 @@ pub(super) mod tests {
 
     const HEALTHY: Observation = Observation {
         gossip_received: true,
-        received_gossip: Some(true),
+        received_gossip: true,
         ahead_ms: 0,
         epochs: [2, 1],
         other_key: false,
@@ -379,7 +375,7 @@ pub(super) mod tests {
     }
 
     fn key(epoch: u32, other: bool) -> HeldKey {
-        HeldKey { epoch, fingerprint: Some(epoch + if other { 100 } else { 0 }) }
+        HeldKey { epoch, fingerprint: epoch + if other { 100 } else { 0 } }
     }
 
     fn connectivity(observation: &[Observation]) -> ConnectivityReport {
@@ -399,7 +395,7 @@ pub(super) mod tests {
             tcp_error: None,
             response: Ok(ProbeResponse {
                 round_trip_time: Duration::from_millis(2),
-                clock_skew: Some(ClockSkew { ahead_ms: observation.ahead_ms, max_error_ms: 2 }),
+                clock_skew: ClockSkew { ahead_ms: observation.ahead_ms, max_error_ms: 2 },
                 keys: vec![key(observation.epochs[0], observation.other_key), key(observation.epochs[1], false)],
                 received_gossip: observation.received_gossip,
                 wrong_source: None,
@@ -423,7 +419,7 @@ pub(super) mod tests {
 
     #[test]
     fn duplicate_key_is_reported_and_no_port_is_blamed() {
-        let other = Observation { gossip_received: false, received_gossip: Some(false), known: (6, 7957), ..HEALTHY };
+        let other = Observation { gossip_received: false, received_gossip: false, known: (6, 7957), ..HEALTHY };
         let found = duplicate_key(&connectivity(&[HEALTHY, other])).unwrap();
         assert!(found.contains("another node at 10.0.0.1:7957") && found.ends_with("reported by n1"), "{found}");
         assert_eq!(lines("gossip", &connectivity(&[HEALTHY, other])), [""; 0]);
@@ -436,7 +432,7 @@ pub(super) mod tests {
     #[test]
     fn blocked_gossip_port_is_reported_with_its_direction() {
         let not_received = Observation { gossip_received: false, ..HEALTHY };
-        let not_receiving = Observation { received_gossip: Some(false), ..HEALTHY };
+        let not_receiving = Observation { received_gossip: false, ..HEALTHY };
         let gossip = |observations: &[Observation]| lines("gossip", &connectivity(observations));
         assert_eq!(
             gossip(&[not_received, not_received]),
@@ -457,12 +453,11 @@ pub(super) mod tests {
             ]
         );
         assert_eq!(gossip(&[Observation { gossip_received: false, ..not_receiving }]).len(), 2);
-        assert!(gossip(&[Observation { received_gossip: None, ..not_received }])[0].starts_with("Ok: "));
     }
 
     #[test]
     fn nat_that_changes_the_source_is_named_on_both_hosts_and_no_firewall_is_blamed() {
-        let dropped = Observation { gossip_received: false, received_gossip: Some(false), ..HEALTHY };
+        let dropped = Observation { gossip_received: false, received_gossip: false, ..HEALTHY };
         let source = Some(SocketAddr::from(([10, 0, 0, 99], 40_000)));
         let cause = "Failed: gossip is dropped because a NAT changes its source address or port";
         let mut outside = connectivity(&[dropped, HEALTHY]);
@@ -485,13 +480,13 @@ pub(super) mod tests {
 
     #[test]
     fn missing_key_is_not_reported_as_blocked_port() {
-        let behind = Observation { epochs: [1, 0], gossip_received: false, received_gossip: Some(false), ..HEALTHY };
+        let behind = Observation { epochs: [1, 0], gossip_received: false, received_gossip: false, ..HEALTHY };
         assert_eq!(
             lines("keys", &connectivity(&[HEALTHY, behind])),
             ["Failed: n1 lacks key epoch 2, which this node encrypts with"]
         );
         assert!(lines("gossip", &connectivity(&[HEALTHY, behind]))[0].starts_with("Ok: "));
-        let other = Observation { other_key: true, gossip_received: false, received_gossip: Some(false), ..HEALTHY };
+        let other = Observation { other_key: true, gossip_received: false, received_gossip: false, ..HEALTHY };
         assert_eq!(
             lines("keys", &connectivity(&[HEALTHY, other])),
             ["Failed: n1 has another key of epoch 2 than this node"]
@@ -594,7 +589,7 @@ pub(super) mod tests {
             );
         }
         let mut connectivity =
-            connectivity(&[HEALTHY, Observation { gossip_received: false, received_gossip: Some(false), ..HEALTHY }]);
+            connectivity(&[HEALTHY, Observation { gossip_received: false, received_gossip: false, ..HEALTHY }]);
         connectivity.members[1].tcp_error = Some("connection refused".to_owned());
         assert_eq!((lines("gossip", &connectivity).len(), lines("carrier", &connectivity).len()), (2, 1));
         connectivity.members[1].restarts = true;

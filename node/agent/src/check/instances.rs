@@ -2,20 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use starling_admin::{CheckReport, CheckState};
+use starling_admin::CheckReport;
 use starling_gossip::View;
 use starling_history::EndpointId;
-use starling_proto::{Endpoint, InstanceName, MeshName, POD_LABEL, Services};
+use starling_proto::{Endpoint, MeshName, Services};
 
 use crate::name_list::list;
 
 pub(super) fn check(view: &View) -> Vec<CheckReport> {
-    let older = view.members.values().filter(|member| member.state.is_up() && !member.knows_instances());
-    let mut older: Vec<_> = older.map(|member| member.name.clone()).collect();
-    older.sort();
-
     let services = &view.services;
-    [duplicate_names(services), partly_strict(services), older_nodes(services, &older)].into_iter().flatten().collect()
+    [duplicate_names(services), partly_strict(services)].into_iter().flatten().collect()
 }
 
 /// Warns of names that several instances have. A draining instance yields its name to its successor, so it does not count.
@@ -53,27 +49,8 @@ fn partly_strict(services: &Services) -> Option<CheckReport> {
         .collect();
 
     let found = format!("the health check is strict on other instances, but not enforced for {}", list(&lenient));
-    let hint = "set health.strict = true on every instance; upgrade older nodes first";
+    let hint = "set health.strict = true on every instance";
     (!lenient.is_empty()).then(|| CheckReport::warning("instances", found, hint))
-}
-
-/// Warns only if the mesh uses a feature that the older nodes lack, so that a plain upgrade raises no alert.
-fn older_nodes(services: &Services, older: &[String]) -> Option<CheckReport> {
-    if older.is_empty() {
-        return None;
-    }
-
-    let is_needed = instances(services).any(|endpoint| {
-        let default_name = InstanceName::default_for(endpoint.spiffe.node(), endpoint.labels.get(POD_LABEL));
-        endpoint.is_strict() || !endpoint.further_ports.is_empty() || endpoint.instance != default_name
-    });
-
-    let state = if is_needed { CheckState::Warning } else { CheckState::Ok };
-    let found = format!(
-        "older nodes cannot resolve instance names, verify pinned calls, or offer further ports and strict checks: {}",
-        list(older)
-    );
-    Some(CheckReport::new("instances", state, found, "upgrade those nodes"))
 }
 
 fn instances(services: &Services) -> impl Iterator<Item = &Endpoint> {
@@ -110,14 +87,5 @@ mod tests {
 
         let report = partly_strict(&db(&[strict(1), endpoint("db", 2)])).unwrap();
         assert!(report.found.ends_with("not enforced for db on n2"), "{report:?}");
-    }
-
-    #[test]
-    fn older_node_is_a_warning_once_instances_are_configured() {
-        let report = |instance| older_nodes(&db(&[instance]), &["old".to_owned()]).unwrap();
-        assert_eq!(report(endpoint("db", 1)).state, CheckState::Ok);
-
-        let named = report(Endpoint { instance: "pg-1".parse().unwrap(), ..endpoint("db", 1) });
-        assert!(named.state == CheckState::Warning && named.found.ends_with(": old"), "{named:?}");
     }
 }

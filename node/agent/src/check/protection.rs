@@ -1,12 +1,12 @@
 //! Traffic that gets around policies, quotas or a program's own authentication.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use starling_admin::CheckReport;
 use starling_config::{SOURCE_ADDRESS_HINT, appears_local};
 use starling_gossip::{Member, View};
-use starling_policy::{PolicyIndex, ServedPort};
+use starling_policy::ServedPort;
 use starling_proto::{Endpoint, ServiceName};
 use starling_proxy::ProxyState;
 use starling_routes::{Authorizer, Gap, OfferedEndpoint};
@@ -22,7 +22,6 @@ pub(super) fn check(proxy: &ProxyState, view: &View) -> Vec<CheckReport> {
     let mut reports = routes(proxy, view, &authorizer);
     reports.extend(authorizer.open_siblings().into_iter().map(|gap| warning("policies", gap)));
     reports.extend(audited_ports(&authorizer));
-    reports.extend(older_nodes(proxy, view));
     reports.extend(tunnels(proxy));
     reports.extend(local_sources(proxy));
     reports
@@ -55,29 +54,6 @@ fn audited_ports(authorizer: &Authorizer) -> Option<CheckReport> {
     (!services.is_empty()).then(|| CheckReport::warning("policies", found, hint))
 }
 
-/// Warns of older nodes on which a policy may miss another name of the same program.
-///
-/// Those nodes do not publish the addresses of their programs, so any two services of one host or pod may lead to the same
-/// socket.
-fn older_nodes(proxy: &ProxyState, view: &View) -> Option<CheckReport> {
-    let mut programs: BTreeMap<_, Vec<&ServiceName>> = BTreeMap::new();
-    for Endpoint { key, instance, .. } in instances(view) {
-        if view.members.get(&key.node).is_some_and(|member| !member.knows_instances()) {
-            programs.entry((key.node, instance, key.service.namespace())).or_default().push(&key.service);
-        }
-    }
-
-    let index = PolicyIndex::new(proxy.inbound.services.policies());
-    programs.retain(|_, services| {
-        let mut heirs = services.iter().filter(|service| index.inherits(service));
-        heirs.any(|heir| services.iter().any(|other| other != heir && index.is_enforced(other)))
-    });
-
-    let older = names(programs.keys().filter_map(|(node, ..)| view.members.get(node)))?;
-    let found = format!("policies do not cover the other names and ports of a program on {older}");
-    Some(CheckReport::warning("policies", found, "upgrade those nodes, or give each of their services an Allow policy"))
-}
-
 fn routes(proxy: &ProxyState, view: &View, authorizer: &Authorizer) -> Vec<CheckReport> {
     let mut reports: Vec<_> = authorizer.unequal_backends().into_iter().map(|gap| warning("policies", gap)).collect();
 
@@ -86,18 +62,6 @@ fn routes(proxy: &ProxyState, view: &View, authorizer: &Authorizer) -> Vec<Check
         if let Some(nodes) = names(nodes_of(view, backend).filter(|node| !may_run(proxy, node, parent))) {
             reports.push(warning("quotas", Gap::uncounted(parent, backend, &nodes)));
         }
-    }
-
-    let is_protected = |parent: &ServiceName| has_quota(parent) || authorizer.policies().for_parent(parent).is_some();
-    if let Some(older) = names(view.members.values().filter(|member| member.state.is_up() && !member.protects_routes()))
-        && authorizer.backends().any(|(parent, _)| is_protected(parent))
-    {
-        let found = format!("policies and quotas do not follow routes to other services on {older}");
-        reports.push(CheckReport::warning(
-            "routes",
-            found,
-            "upgrade those nodes, or give each backend its own policy and quota",
-        ));
     }
     reports
 }
@@ -121,8 +85,7 @@ fn tunnels(proxy: &ProxyState) -> Option<CheckReport> {
     }
 
     let found = format!("TCP tunnels bypass the rules for requests to {}", list(&services));
-    let hint = "for TLS and other protocols, declare the port as \"tcp\"; for HTTP, declare it as \"http\" and upgrade the \
-                calling node";
+    let hint = "for TLS and other protocols, declare the port as \"tcp\"; for HTTP, declare it as \"http\"";
     (!services.is_empty()).then(|| CheckReport::warning("tunnels", found, hint))
 }
 

@@ -64,8 +64,6 @@ pub(super) struct Facts {
     pub(super) gossip: SocketAddr,
     /// Names of the members that are reached over TCP only.
     pub(super) by_tcp: Vec<String>,
-    /// Names of the members whose connections use X25519 alone.
-    pub(super) classical: Vec<String>,
     /// Why the access log cannot be written.
     pub(super) access_log: Option<String>,
     pub(super) connectivity: ConnectivityReport,
@@ -103,7 +101,7 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<CheckReport> {
     reports.extend(capture(facts));
     reports.extend(access_log(facts));
     reports.extend(carrier(facts));
-    reports.push(key_exchange(facts));
+    reports.push(CheckReport::ok("handshake", "X25519MLKEM768, which withstands quantum computers"));
     reports.extend(connectivity::evaluate(&facts.connectivity, facts.gossip, facts.members.up));
 
     // A failure of the `names` check hides its passing result.
@@ -210,9 +208,6 @@ fn diagnostic(diagnostic: &Diagnostic) -> CheckReport {
         DiagnosticKind::ProtocolViolation => {
             ("members", CheckState::Failed, "stop that node and inspect it: its key or its host may be compromised")
         }
-        DiagnosticKind::OlderVersion => {
-            ("joins", CheckState::Warning, "a mesh of over 500 nodes needs 0.4.0 or later on every node")
-        }
         DiagnosticKind::JoinRefused => ("joins", CheckState::Warning, "inspect that node"),
     };
     let found = match diagnostic.count {
@@ -304,21 +299,6 @@ fn carrier(facts: &Facts) -> Option<CheckReport> {
     (!by_tcp.is_empty()).then(|| CheckReport::warning("carrier", found, hint))
 }
 
-/// Older versions prefer a classical key exchange. It works, so it is no warning.
-fn key_exchange(facts: &Facts) -> CheckReport {
-    const METHOD: &str = "X25519MLKEM768, which withstands quantum computers";
-    if facts.classical.is_empty() {
-        return CheckReport::ok("handshake", METHOD);
-    }
-    let found = format!("{METHOD}; X25519 on connections of older versions: {}", list(&facts.classical));
-    CheckReport::new(
-        "handshake",
-        CheckState::Ok,
-        found,
-        "upgrade them, then replace the group key: `starling keyring rotate`",
-    )
-}
-
 /// Checks the last join attempt at each seed. `alone`: the node has seeds, and no other member is up. `own`: an
 /// address of this node.
 fn seeds(join_attempts: &[JoinAttempt], alone: bool, own: SocketAddr) -> Vec<CheckReport> {
@@ -378,7 +358,7 @@ const fn refusal_hint(code: RefusalCode) -> &'static str {
             "on a copy of another host, run `starling join --force` with a token for a new name; else restore gossip.key"
         }
         RefusalCode::MemberLimit => "start no more nodes, or make a second mesh",
-        RefusalCode::OlderVersion => "upgrade the named nodes; this one then joins by itself",
+        RefusalCode::Outdated => "stop this agent, install the release of the other hosts, and start it again",
         RefusalCode::CertificateExpired => REISSUE_HINT,
         RefusalCode::Revoked => CheckReport::REVOKED_HINT,
         RefusalCode::Other => "were both identities made by the same `starling ca init`? is mesh.seeds right?",
@@ -530,7 +510,6 @@ mod tests {
             fd_limit: None,
             gossip: SocketAddr::from(([10, 0, 0, 1], 7946)),
             by_tcp: Vec::new(),
-            classical: Vec::new(),
             access_log: None,
             connectivity: ConnectivityReport {
                 own: connectivity::tests::own(5, 7947),
@@ -556,7 +535,7 @@ mod tests {
     #[test]
     fn each_fault_is_reported_with_a_hint() {
         let diagnostic = |kind, text: &str| Diagnostic { kind, text: text.to_owned(), count: 3, last: Instant::now() };
-        let cases: [(&str, CheckState, &str, Fault); 16] = [
+        let cases: [(&str, CheckState, &str, Fault); 15] = [
             ("seeds", CheckState::Failed, "this node is alone", |facts| facts.alone = true),
             ("capture", CheckState::Failed, "looped 3 of", |facts| facts.faults.looped = 3),
             ("loop", CheckState::Failed, "blocked", |facts| facts.live = Err("it is blocked".to_owned())),
@@ -583,9 +562,6 @@ mod tests {
             ("carrier", CheckState::Warning, "1 members are reached over TCP only: web-3", |facts| {
                 facts.by_tcp.push("web-3".to_owned());
             }),
-            ("handshake", CheckState::Ok, "X25519 on connections of older versions: web-3", |facts| {
-                facts.classical.push("web-3".to_owned());
-            }),
             ("members", CheckState::Warning, "1 of 3 down: web-3", |facts| {
                 facts.members.down.push("web-3".to_owned());
             }),
@@ -607,7 +583,6 @@ mod tests {
             (DiagnosticKind::DuplicateKey, "names", CheckState::Failed),
             (DiagnosticKind::MemberLimit, "members", CheckState::Failed),
             (DiagnosticKind::GenerationTooLow, "clock", CheckState::Warning),
-            (DiagnosticKind::OlderVersion, "joins", CheckState::Warning),
             (DiagnosticKind::JoinRefused, "joins", CheckState::Warning),
             (DiagnosticKind::ProtocolViolation, "members", CheckState::Failed),
         ] {

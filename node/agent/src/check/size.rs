@@ -1,4 +1,4 @@
-//! Limits that a growing mesh reaches: older members, NAT tunnels, the kernel's neighbor table, and the memory limit.
+//! Limits that a growing mesh reaches: NAT tunnels, the kernel's neighbor table, and the memory limit.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use starling_admin::CheckReport;
 use starling_gossip::View;
 use starling_host::memory;
 use starling_host::neighbors::NeighborTable;
-use starling_proto::{BASE_MESH_SIZE, is_large_mesh, node_list};
+use starling_proto::{BASE_MESH_SIZE, is_large_mesh};
 
 const CHECK: &str = "size";
 /// Each tunnel is a connection that stays open.
@@ -17,8 +17,6 @@ const RESTART_MEMORY_FACTOR: u64 = 2;
 
 pub(super) fn check(view: &View, tunnels: usize) -> Vec<CheckReport> {
     let up: Vec<_> = view.members.values().filter(|member| member.state.is_up()).collect();
-    let older: Vec<_> =
-        up.iter().filter(|member| !member.supports_large_meshes()).map(|member| &*member.name).collect();
     let addresses = up.iter().map(|member| member.address.ip).collect();
     let table = view.members.get(&view.this).and_then(|this| NeighborTable::of(this.address.ip));
     // In a small mesh, traffic takes most of the memory, and a restart frees that.
@@ -26,22 +24,11 @@ pub(super) fn check(view: &View, tunnels: usize) -> Vec<CheckReport> {
     let memory = if is_large { memory::anonymous().zip(memory::limit()) } else { None };
 
     let reports = [
-        older_members(up.len(), &older),
         many_tunnels(tunnels),
         table.and_then(|table| full_neighbor_table(&table, &addresses)),
         memory.and_then(|(used, limit)| low_memory(used, limit)),
     ];
     reports.into_iter().flatten().collect()
-}
-
-fn older_members(members: usize, older: &[&str]) -> Option<CheckReport> {
-    if members < BASE_MESH_SIZE || older.is_empty() {
-        return None;
-    }
-
-    let found =
-        format!("the mesh has {members} members, and these run a version that knows only 500: {}", node_list(older));
-    Some(CheckReport::warning(CHECK, found, "upgrade them; until then, new nodes are refused"))
 }
 
 fn many_tunnels(tunnels: usize) -> Option<CheckReport> {
@@ -93,13 +80,6 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-
-    #[test]
-    fn older_members_are_named_once_they_block_new_nodes() {
-        assert!(older_members(499, &["db-1"]).is_none());
-        assert!(older_members(900, &[]).is_none());
-        assert!(format!("{:?}", older_members(500, &["db-1"])).contains("only 500: db-1"));
-    }
 
     #[test]
     fn only_members_in_the_subnet_count_for_the_neighbor_table() {

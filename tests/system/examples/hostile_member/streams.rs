@@ -23,9 +23,8 @@ async fn gets_response(member: &mut Member, at: SocketAddr, kind: control_reques
 pub(crate) async fn large_requests(member: &mut Member, at: SocketAddr) -> u64 {
     let node_ids = (0..2_000_u32).map(|n| NodeId::from_public_key(&n.to_be_bytes()).to_bytes()).collect();
     let resolved = gets_response(member, at, control_request::Kind::Resolve(v1::Resolve { node_ids })).await;
-    let keys = (0..2_000).map(|n| format!("k{n}")).collect();
     let owner = member.others().first().map_or_else(Bytes::new, |other| other.node_id.to_bytes());
-    resolved + gets_response(member, at, control_request::Kind::Pull(v1::Pull { keys, owner })).await
+    resolved + gets_response(member, at, control_request::Kind::Pull(v1::Pull { owner })).await
 }
 
 /// Each message violates a different rule.

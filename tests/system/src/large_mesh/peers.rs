@@ -260,7 +260,7 @@ impl Peers {
             }
             Some(control_request::Kind::Pull(pull)) => {
                 let owner = NodeId::try_from(&pull.owner[..]).ok().and_then(|id| self.members.get_key_value(&id));
-                let values = owner.map(|(id, peer)| peer.engine.lock().records_of(*id, &pull.keys));
+                let values = owner.map(|(id, peer)| peer.engine.lock().records_of(*id));
                 control_response::Kind::Pulled(v1::Pulled { values: values.unwrap_or_default() })
             }
             Some(control_request::Kind::Ping(_)) => control_response::Kind::Pong(this.engine.lock().pong(from.key)),
@@ -290,7 +290,7 @@ impl Peers {
 
             if let Some(rest) = room.checked_sub(engine.catalog().sizes().1) {
                 room = rest;
-                state.records.extend(engine.records_of(*id, &[]));
+                state.records.extend(engine.records_of(*id));
             } else {
                 state.left_out.push(id.to_bytes());
             }

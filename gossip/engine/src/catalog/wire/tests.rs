@@ -101,7 +101,7 @@ fn full_ack_is_within_the_limits_and_its_receiver_knows_that_it_is_full() {
     }
 }
 
-/// Released nodes run this library.
+/// Link gateways run this library.
 #[test]
 fn chitchat_reads_each_kind_of_message() {
     let digest = vec![(id(1), 9), (id(2), 0)];
