@@ -185,6 +185,7 @@ fn main_error(errors: &BTreeMap<String, LinkError>, config: &Config) -> Option<L
         LinkError::NoCounterpart => {
             "the other owner must apply a MeshLink that has this mesh's fingerprint and lists that gateway"
         }
+        LinkError::Outdated => "the link comes up by itself after that upgrade",
         _ if is_network_error(error) => {
             "is the other gateway running, and is the dialed mesh.link_port open for UDP or TCP?"
         }

@@ -3,6 +3,7 @@
 use starling_connection::{CloseReason, ConnectError, StreamError};
 use starling_identity::certificate::RefusedCertificate;
 use starling_proto::ErrorCode;
+use starling_proto::release::PREVIOUS_RELEASE;
 
 /// Why a session does not start, or ends. No variant holds free text of the other mesh, except [`Self::Connect`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,6 +23,10 @@ pub enum LinkError {
     NotAGateway(String),
     #[error("the other mesh does not accept this node as a gateway")]
     Refused,
+    #[error(
+        "the other gateway runs a release before {PREVIOUS_RELEASE}; its owner must upgrade it to {PREVIOUS_RELEASE} or later"
+    )]
+    Outdated,
     #[error("the other gateway broke the protocol: {0}")]
     Protocol(&'static str),
     #[error("the link has too many connections")]
@@ -43,7 +48,7 @@ impl LinkError {
         match self {
             Self::WrongFingerprint => ErrorCode::NoRoute,
             Self::NoCounterpart => ErrorCode::NoSuchService,
-            Self::Untrusted(_) | Self::NotAGateway(_) => ErrorCode::Denied,
+            Self::Untrusted(_) | Self::NotAGateway(_) | Self::Outdated => ErrorCode::Denied,
             Self::Protocol(_) => ErrorCode::HopProtocol,
             Self::TooManySessions => ErrorCode::Overloaded,
             Self::Unresolved | Self::Connect(_) | Self::Refused | Self::Silent | Self::Closed => ErrorCode::Cancelled,

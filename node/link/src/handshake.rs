@@ -20,6 +20,7 @@ use starling_connection::{Alpn, Connection, RecvHalf, SendHalf};
 use starling_documents::{Hash, MAX_EXCHANGE};
 use starling_proto::mesh::v1;
 use starling_proto::mesh::v1::link_message::Kind;
+use starling_proto::release;
 use starling_proxy::links::Session;
 
 use crate::error::LinkError;
@@ -31,6 +32,8 @@ use crate::worker::Shared;
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for all messages of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for the peer's permission to open a unidirectional stream. It comes no later than the hello, or never.
+const STREAM_CREDIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a hello, in bytes.
 const MAX_HELLO: usize = 1 << 20;
 /// Maximum size of a later message, in bytes: the documents, and a certificate chain.
@@ -76,12 +79,14 @@ impl Control {
     /// The dialer's side.
     pub(crate) async fn initiate(&mut self, shared: &Arc<Shared>, link: &Arc<ServedLink>) -> Result<(), LinkError> {
         self.send.send_head(&self.hello(shared, link)).await?;
-        let hello = self.recv.recv_head(MAX_HELLO).await?;
+        let hello: v1::LinkHello = self.recv.recv_head(MAX_HELLO).await?;
+        let protocol = hello.protocol;
         self.check_hello(shared, link, hello).await?;
         if self.is_anonymous() {
             return Ok(());
         }
 
+        self.check_release(protocol).await?;
         self.send_trust(link).await?;
         self.receive_trust(shared, link).await
     }
@@ -116,7 +121,7 @@ impl Control {
             return Err(LinkError::Silent);
         }
 
-        let v1::LinkHello { bulk_for, is_requested, .. } = hello;
+        let v1::LinkHello { bulk_for, is_requested, protocol, .. } = hello;
         self.check_hello(shared, &link, hello).await?;
         let session = (bulk_for != 0).then(|| self.session_for_bulk(&link, bulk_for)).transpose()?;
 
@@ -132,7 +137,11 @@ impl Control {
             return Ok((link, Purpose::Documents));
         }
 
-        let received = self.receive_trust(shared, &link).await;
+        let received = async {
+            self.check_release(protocol).await?;
+            self.receive_trust(shared, &link).await
+        };
+        let received = received.await;
         received
             .inspect_err(|error| link.on_error(self.connection().peer().spiffe.node().to_owned(), error.clone()))?;
         self.send_trust(&link).await?;
@@ -156,6 +165,7 @@ impl Control {
         let mut hello = v1::LinkHello {
             fingerprints: store.fingerprints().map(|hash| Bytes::copy_from_slice(&hash.0)).collect(),
             wanted: Bytes::copy_from_slice(&link.fingerprint.0),
+            protocol: release::PROTOCOL,
             ..Default::default()
         };
         if self.is_anonymous() {
@@ -184,6 +194,20 @@ impl Control {
         }
         self.chain = hello.certificates;
         Ok(())
+    }
+
+    /// Refuses a gateway whose release is too old. `protocol` is the number in its hello.
+    async fn check_release(&self, protocol: u32) -> Result<(), LinkError> {
+        if release::is_supported(protocol, "") {
+            return Ok(());
+        }
+
+        // Neither 0.4.0 nor 0.5.0 sends a number. Only 0.5.0 allows the streams of pause notices on a link.
+        starling_proto::until_protocol!(6, "refuse a hello without a protocol number");
+        let opening = tokio::time::timeout(STREAM_CREDIT_TIMEOUT, self.connection().open_uni());
+        let mut stream = opening.await.map_err(|_| LinkError::Outdated)??;
+        stream.send_head(&v1::PauseNotices::default()).await?;
+        Ok(stream.finish()?)
     }
 
     async fn send_trust(&mut self, link: &ServedLink) -> Result<(), LinkError> {

@@ -44,6 +44,7 @@ fn hello(claimed: &Identity, from: &Site, to: &Site) -> v1::LinkHello {
         fingerprints: vec![from.fingerprint().0.to_vec().into()],
         wanted: to.fingerprint().0.to_vec().into(),
         certificates: chain(claimed),
+        protocol: starling_proto::release::PROTOCOL,
         ..Default::default()
     }
 }
@@ -99,7 +100,7 @@ async fn stream_gets_no_further_than_the_export_allows() {
 
     for (source, destination) in [(WEB, "ns/default/svc/billing"), ("ns/default/svc/admin", ORDERS), ("", ORDERS)] {
         let response = send_stream(&peer.connection, &header(source, destination)).await;
-        assert!(response.denied && response.detail.is_empty(), "{response:?}");
+        assert!(response.error == "denied" && response.detail.is_empty(), "{response:?}");
     }
 
     let (mut send, mut recv) = peer.connection.open().await.unwrap();
@@ -148,7 +149,7 @@ async fn only_the_peer_of_a_session_can_add_a_bulk_connection_to_it() {
         assert_eq!(wait_for("the hello", recv.recv_head::<v1::LinkHello>(usize::MAX)).await.is_ok(), is_admitted);
         if is_admitted {
             assert_eq!(send_stream(&connection, &header(WEB, ORDERS)).await.status, 200);
-            assert!(send_stream(&connection, &header("ns/default/svc/admin", ORDERS)).await.denied);
+            assert_eq!(send_stream(&connection, &header("ns/default/svc/admin", ORDERS)).await.error, "denied");
         }
     }
 }
@@ -223,7 +224,9 @@ async fn linked_mesh_can_neither_join_nor_read_other_documents() {
     let anonymous = dialer.connect_anonymously(west.link_address(0), Expected::Anyone, DEADLINE).await.unwrap();
     let (mut send, mut recv) = anonymous.open().await.unwrap();
     let request = v1::MeshRequest { fingerprint: west.fingerprint().0.to_vec().into(), documents: Vec::new() };
-    send.send_head(&v1::EnrollRequest { kind: Some(v1::enroll_request::Kind::Mesh(request)) }).await.unwrap();
+    send.send_head(&v1::EnrollRequest { kind: Some(v1::enroll_request::Kind::Mesh(request)), ..Default::default() })
+        .await
+        .unwrap();
     assert!(recv.read_raw(1).await.is_err());
 
     let mut peer = Peer::connect(&identity, &east, &west).await;
