@@ -19,11 +19,7 @@ fi
 install -d -o starling -g starling /var/lib/starling
 install -d -o starling -g starling -m 750 /var/log/starling
 
-# Older versions wrote the range only to conf.d, which configuration management may purge.
-range=$(grep -xs 'dns.vip_range = "[0-9./]*"' /etc/starling/conf.d/00-vip-range.toml || true)
-if [ -n "$range" ] && [ ! -e /etc/starling/vip-range.toml ]; then
-	echo "$range" | install -m 644 /dev/stdin /etc/starling/vip-range.toml
-fi
+/usr/share/starling/migrate.sh
 
 # Units that an administrator has disabled stay disabled in an upgrade.
 if [ "${1:-}" != upgrade ]; then
@@ -42,12 +38,13 @@ if systemctl --quiet is-active starling.service; then
 	fi
 
 	systemctl --quiet enable --now starling-shut.service starling-capture-restore.path starling-containers.service
-	systemctl try-restart starling-capture-keep.service starling.service
-	# Afterwards: one of the two must keep the sockets of containers.
-	systemctl try-restart starling-containers.service
-	# Now the agent serves both the redirects of the version before and those of this one.
-	systemctl try-reload-or-restart starling-capture.service
-elif [ "${1:-}" != upgrade ]; then
-	systemctl start starling-shut.service starling.service
 fi
+
+# These units may still run the earlier program while the agent is stopped.
+systemctl try-restart starling-capture-keep.service starling.service
+# Afterwards: one of the two must keep the sockets of containers.
+systemctl try-restart starling-containers.service
+# Now the agent serves both the redirects of the version before and those of this one.
+systemctl try-reload-or-restart starling-capture.service
+[ "${1:-}" = upgrade ] || systemctl start starling-shut.service starling.service
 [ -e /etc/starling/identity ] || echo "Create a mesh with \`starling init\`, or join one with \`starling join - --start\`"

@@ -8,6 +8,8 @@ command -v systemctl >/dev/null || { echo "install.sh: this system has no system
 PATH=$PATH:/usr/sbin:/sbin
 command -v nft >/dev/null || echo "install.sh: install nftables: without the program nft, service names do not resolve" >&2
 
+./preinst
+
 find usr -type f | while read -r file; do
 	mode=644
 	[ ! -x "$file" ] || mode=755

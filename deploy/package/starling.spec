@@ -5,6 +5,7 @@ Release: %{package_release}
 Summary: Service mesh without a control plane
 License: Apache-2.0
 Requires: iproute, nftables
+Requires(pre): coreutils, systemd
 Requires(post): shadow-utils, systemd, util-linux
 Requires(preun): systemd
 
@@ -19,6 +20,8 @@ stay as they are: they call http://orders.mesh/.
 
 %install
 cp -a %{root}/etc %{root}/usr %{buildroot}
+
+%pre -f %{root}/preinst
 
 %post
 if [ "$1" = 1 ]; then /usr/share/starling/activate.sh; else /usr/share/starling/activate.sh upgrade; fi || :

@@ -1,5 +1,7 @@
 //! `starling validate` and `starling reload`: check a configuration, and apply it to the running agent.
 
+mod releases;
+
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
@@ -21,7 +23,7 @@ pub(super) struct ValidateArguments {
     /// Check only the configuration, not the identity files: for a configuration of another host
     #[arg(long)]
     no_files: bool,
-    /// Also check that the running agent could restart: no other program may have its ports
+    /// Also check that the running agent could restart: no other program may have its ports, and no member may be too old
     #[arg(long, conflicts_with = "no_files")]
     restart: bool,
 }
@@ -39,6 +41,7 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
             check_host(&mut loaded)?;
         }
         if arguments.restart {
+            check_releases(global, &loaded)?;
             check_ports(global, &mut loaded)?;
         }
         // Instances are named after the node, whose name may come from the certificate.
@@ -78,6 +81,20 @@ pub(super) fn check_host(loaded: &mut Loaded) -> Result<(), ConfigError> {
     let expiring = starling_agent::certificate_warnings(loaded, identity.as_ref().ok());
     loaded.warnings.extend(expiring);
     ConfigError::all([identity.map(drop), starling_agent::check_files(loaded)])
+}
+
+/// Checks that this program works with the running agent and its members. Without an agent, there is nothing to replace.
+fn check_releases(global: &Global, loaded: &Loaded) -> Result<(), ConfigError> {
+    let client = Client::new(&loaded.config.admin.socket, global.timeout);
+    let Ok((_, body)) = block_on(async { Ok(client.get_raw("/v1/members").await?) }) else { return Ok(()) };
+
+    let key = loaded.key("admin.socket");
+    let members: Vec<_> = serde_json::from_slice(&body)
+        .map_err(|error| key.problem(format!("the running agent does not list its members: {error}"), "try again"))?;
+    match releases::find_outdated(&members) {
+        Some((cause, hint)) => Err(key.problem(cause, hint).into()),
+        None => Ok(()),
+    }
 }
 
 /// Checks that each configured port is free, or belongs to the running agent.
