@@ -46,16 +46,7 @@ const MAX_CONNECTIONS: usize = 4 * MEMBER_LIMIT;
 const MAX_CONNECTIONS_EACH: usize = 6;
 
 /// Encodes this node's knowledge of a service's first-seen home.
-pub type HomeReader = Box<dyn Fn(&str, HomeFormat) -> Bytes + Send + Sync>;
-
-/// The encoding of a first-seen home.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HomeFormat {
-    /// The whole home.
-    Home,
-    /// Only its data sets, as version 0.4.0 exchanges them.
-    Established,
-}
+pub type HomeReader = Box<dyn Fn(&str) -> Bytes + Send + Sync>;
 
 /// Accepts an ACME challenge from the member with this name, or returns the reason for refusing it.
 pub type ChallengeReceiver = Box<dyn Fn(&str, v1::AcmeChallenge) -> Result<(), &'static str> + Send + Sync>;
@@ -223,12 +214,8 @@ impl ControlServer {
                     Err(detail) => error_response("denied", detail),
                 })
             }
-            Some(control_request::Kind::Established(service)) => Some(match self.home_reader.get() {
-                Some(read) => control_response::Kind::Established(read(&service, HomeFormat::Established)),
-                None => error_response("unavailable", "the node starts"),
-            }),
             Some(control_request::Kind::Home(service)) => Some(match self.home_reader.get() {
-                Some(read) => control_response::Kind::Home(read(&service, HomeFormat::Home)),
+                Some(read) => control_response::Kind::Home(read(&service)),
                 None => error_response("unavailable", "the node starts"),
             }),
             None => Some(error_response(UNKNOWN_REQUEST, "this version knows no such request")),

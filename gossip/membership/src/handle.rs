@@ -26,8 +26,7 @@ use crate::command::{ChangeKeysError, Command, Commands, LocalUpdates, Membershi
 use crate::config::MembershipConfig;
 use crate::connectivity::{self, ConnectivityReport};
 use crate::control_pool::{ControlPool, DialEvent};
-use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
-use crate::control_server::{ControlServer, HomeFormat};
+use crate::control_server::ControlServer;
 use crate::counters::{Counters, Counts, Heartbeat, increment};
 use crate::data_dir::{DataDir, StoredState, TOKENS, is_unwritable};
 use crate::document_exchange::{exchange_across_partition, exchange_documents, on_refused_authority};
@@ -290,20 +289,11 @@ impl Membership {
     }
 
     /// Asks the member at this QUIC address for the first-seen home of a service. `None` if the member does not respond.
-    /// The response of a version before 0.4.0 is empty.
-    pub async fn home_at(&self, at: SocketAddr, service: &ServiceName) -> Option<(HomeFormat, Bytes)> {
-        use v1::control_request::Kind as Request;
-        use v1::control_response::Kind as Response;
-
-        for request in [Request::Home, Request::Established] {
-            match self.shared().peers.request(at, request(service.to_string())).await {
-                Ok((_, Response::Home(home))) => return Some((HomeFormat::Home, home)),
-                Ok((_, Response::Established(list))) => return Some((HomeFormat::Established, list)),
-                Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {}
-                _ => return None,
-            }
+    pub async fn home_at(&self, at: SocketAddr, service: &ServiceName) -> Option<Bytes> {
+        match self.shared().peers.request(at, v1::control_request::Kind::Home(service.to_string())).await {
+            Ok((_, v1::control_response::Kind::Home(home))) => Some(home),
+            _ => None,
         }
-        Some((HomeFormat::Established, Bytes::new()))
     }
 
     /// Sends the request of an administrator to a member at its QUIC address.

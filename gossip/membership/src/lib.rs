@@ -63,7 +63,7 @@ pub use config::{MembershipConfig, Timings};
 pub use connectivity::{
     ClockSkew, ConnectivityReport, MemberProbe, ProbeError, ProbeErrorKind, ProbeResponse, median_offset,
 };
-pub use control_server::{ChallengeReceiver, HomeFormat, HomeReader};
+pub use control_server::{ChallengeReceiver, HomeReader};
 pub use counters::{Counts, Heartbeat};
 pub use data_dir::{DataDirError, has_run, hosts_backup, is_locked, known_addresses, restore_backup};
 pub use documents::{Documents, DocumentsMerged, LostVersion};

@@ -89,10 +89,6 @@ impl<'m> Mesh<'m> {
                 );
                 (HomeSource::FirstSeen, places)
             }
-            // A released node holds an instance by its own rule.
-            (None, None) if instances.iter().any(|instance| instance.is_held() && instance.home.is_none()) => {
-                (HomeSource::FirstSeen, serving.iter().map(|instance| instance.place()).collect())
-            }
             (None, None) => (HomeSource::None, BTreeSet::new()),
         };
 
@@ -135,7 +131,7 @@ impl<'m> Mesh<'m> {
             place: instance.place(),
             instance: instance.instance.to_string(),
             container: instance.labels.get(CONTAINER_LABEL).map(str::to_owned),
-            local_callers: instance.home.is_some_and(|record| record.has_local_callers),
+            local_callers: instance.home.unwrap_or_default().has_local_callers,
             other_names: if instance.is_outside(self.declared) { other_names.collect() } else { Vec::new() },
         }
     }
@@ -163,16 +159,14 @@ fn has_strict_check(instance: &Endpoint) -> bool {
 /// The instances that share TCP connections although they may have different data, unless all are labelled as replicated.
 /// `tcp`: the service is known to get such connections.
 fn pooled(serving: &[&Endpoint], tcp: bool) -> Vec<String> {
+    if !tcp {
+        return Vec::new();
+    }
+
     let may_have_data = |instance: &&Endpoint| {
         let has_volumes = instance.labels.contains_key(VOLUMES_LABEL);
-        // A released node does not say whether it gets such connections.
-        let gets_connections = tcp || (has_volumes && instance.home.is_none());
         let is_stateless = !has_volumes && !instance.has_storage() && !instance.spiffe.node().ends_with(POD_SUFFIX);
-        gets_connections
-            && instance.may_be_database()
-            && !is_stateless
-            && !instance.is_draining()
-            && !has_strict_check(instance)
+        instance.may_be_database() && !is_stateless && !instance.is_draining() && !has_strict_check(instance)
     };
     let sharing: Vec<_> = serving.iter().copied().filter(may_have_data).collect();
 

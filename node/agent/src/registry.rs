@@ -10,6 +10,7 @@ mod first_seen;
 mod holds;
 pub(crate) mod homes;
 mod instance;
+mod migrate;
 mod record;
 pub(crate) mod registered;
 mod saved_numbers;

@@ -1,6 +1,6 @@
 //! The state of an endpoint, as its own node announces it.
 //!
-//! Records carry that state in flags and labels, because released nodes read those. This file interprets them.
+//! Records carry that state in flags and labels. This file interprets them.
 //! Circuit breakers and silent connections are not part of it: they are a caller's opinion.
 //!
 //! A *strict* health check makes the endpoint's node refuse calls while the check fails. A call is *pinned* if its client

@@ -13,7 +13,7 @@ const OF_CONTAINERS: &str = "containers/";
 
 /// The instances that share their calls even without the mesh, or because an operator has pooled them on purpose.
 ///
-/// Released versions store and exchange these texts:
+/// Nodes store and exchange these texts, so they must not change:
 ///
 /// | text | instances |
 /// | --- | --- |
@@ -117,7 +117,7 @@ impl Endpoint {
     /// The data of its instance.
     #[must_use]
     pub fn data_set(&self) -> DataSet {
-        let cluster = self.home.and_then(|record| record.cluster).map(ClusterId);
+        let cluster = self.home.unwrap_or_default().cluster.map(ClusterId);
         DataSet::of(self.spiffe.node(), cluster, |key| self.labels.get(key))
     }
 }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_those_of_released_versions_and_name_their_place() {
+    fn texts_are_stable_and_name_their_place() {
         for (place, text) in [
             ("pods-host", "containers/pods-host"),
             ("default/db", "pods"),

@@ -157,7 +157,7 @@ pub struct Endpoint {
     pub port: u16,
     /// Name of the port. It may be empty for a default port.
     pub port_name: Arc<str>,
-    /// The address at which its program listens, as its node sees it; `None` for an egress, and on released nodes.
+    /// The address at which its program listens, as its node sees it; `None` for an egress.
     pub target: Option<SocketAddr>,
     /// Application protocol.
     pub protocol: Protocol,
@@ -169,7 +169,7 @@ pub struct Endpoint {
     pub status: EndpointStatus,
     /// The endpoint's node has found that the TCP port of its program refuses connections.
     pub closed: bool,
-    /// Fingerprint of its active health check; 0: none, or its node does not publish it.
+    /// Fingerprint of its active health check; 0: none.
     pub check: u32,
     /// Relative capacity; default 100.
     pub weight: u32,
@@ -177,7 +177,7 @@ pub struct Endpoint {
     pub tier: u8,
     /// Route settings published by its owner.
     pub route: Arc<RouteSettings>,
-    /// The instance's part in a first-seen home; `None` if the version of its node knows no homes.
+    /// The instance's part in a first-seen home.
     pub home: Option<v1::HomeRecord>,
     /// The other endpoints of the instance, if this is its default port.
     pub further_ports: Arc<[Self]>,

@@ -205,29 +205,23 @@ impl Endpoint {
         self.is_held() || self.labels.contains_key(HELD_TCP_LABEL)
     }
 
-    /// Whether the instance has data that outlives its program. For a released node, this errs towards true.
+    /// Whether the instance has data that outlives its program.
     #[must_use]
     pub fn has_storage(&self) -> bool {
-        if let Some(record) = self.home {
-            return record.has_storage;
-        }
-
-        let has_label = [VOLUMES_LABEL, crate::DATA_LABEL].iter().any(|key| self.labels.contains_key(key));
-        has_label || self.data_set().is_of_hosts()
+        self.home.unwrap_or_default().has_storage
     }
 
     /// Whether the instance gets the TCP connections of a service that has data, so that a newcomer must not share them.
     #[must_use]
     pub fn keeps_data(&self) -> bool {
-        let is_in_home = self.home.is_some_and(|record| record.is_member);
+        let is_in_home = self.home.unwrap_or_default().is_member;
         (is_in_home || self.has_storage()) && self.may_be_database() && !self.is_held_for_tcp()
     }
 
     /// Whether the service is known to get TCP connections that are not HTTP.
     #[must_use]
     pub fn has_connections(&self) -> bool {
-        self.all_ports().any(|port| port.protocol == Protocol::Tcp)
-            || self.home.is_some_and(|record| record.has_connections)
+        self.all_ports().any(|port| port.protocol == Protocol::Tcp) || self.home.unwrap_or_default().has_connections
     }
 
     /// The place of the instance.

@@ -17,24 +17,24 @@ const MAX_MEMBERS: usize = 5_000;
 const GENERATIONS_PER_REVISION: u64 = 1 << 24;
 /// The founding time of a home whose members were not seen to start. Two nodes that found such a home keep the members of
 /// both.
-const ALWAYS: Option<u64> = Some(0);
+pub(super) const ALWAYS: Option<u64> = Some(0);
 
 /// Orders the values of a home: the highest generation wins, and then the earliest founding.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Epoch {
     generation: u64,
     /// Unix time of the founding. `None` while the service has no home.
-    since_ms: Option<u64>,
+    pub(super) since_ms: Option<u64>,
 }
 
 impl Epoch {
-    /// `None` for the instance of a released node.
-    pub(super) fn of(endpoint: &Endpoint) -> Option<Self> {
-        endpoint.home.map(|record| Self { generation: record.generation, since_ms: record.since_ms })
+    pub(super) fn of(endpoint: &Endpoint) -> Self {
+        let record = endpoint.home.unwrap_or_default();
+        Self { generation: record.generation, since_ms: record.since_ms }
     }
 
-    /// Whether both have the same members. The instances that released nodes have served are members of the home that an
-    /// upgrade founds.
+    /// Whether both have the same members. The instances that served before an upgrade from 0.4.0 or earlier are members of
+    /// the home that the upgrade founds.
     fn shares_members_with(self, other: Self) -> bool {
         self.generation == other.generation && self.since_ms.or(ALWAYS) == other.since_ms.or(ALWAYS)
     }
@@ -53,16 +53,16 @@ impl PartialOrd for Epoch {
     }
 }
 
-/// A node's knowledge of a first-seen home. Version 0.4.0 reads `established` and `held`.
+/// A node's knowledge of a first-seen home. Nodes store and exchange it as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct FirstSeen {
-    /// While the service has no home: the data that released nodes have served.
+    /// While the service has no home: the data that served before an upgrade from 0.4.0 or earlier.
     #[serde(rename = "established")]
     pub(super) members: BTreeMap<DataSet, Member>,
     /// The data of the instances that are known to be outside the home.
-    held: BTreeSet<DataSet>,
-    epoch: Epoch,
+    pub(super) held: BTreeSet<DataSet>,
+    pub(super) epoch: Epoch,
     /// This node has founded the home, or has the members from a node that knows them. Otherwise it has seen only those
     /// that announce themselves.
     pub(super) knows_members: bool,
@@ -76,13 +76,13 @@ pub(super) struct FirstSeen {
 pub(super) struct Member {
     /// The node on which the data was seen last. Empty for pods, which move too often.
     node: String,
-    /// Version 0.4.0 requires this field.
-    absent_hours: u32,
     has_storage: bool,
     /// Its default port has the protocol `tcp`.
     is_tcp: bool,
-    /// The node's version reports the removal of its last configured instance.
-    knows_homes: bool,
+    /// The node knows that it is a member, so it reports the removal of its last configured instance. Stored data has
+    /// false if the node ran 0.4.0 or earlier when it was seen last.
+    #[serde(rename = "knows_homes")]
+    reports_removal: bool,
     /// That instance was removed while one with storage was held, so the home stays.
     is_kept: bool,
 }
@@ -99,7 +99,7 @@ pub(super) struct Local {
     pub(super) is_exempt: bool,
     /// It has served until now.
     pub(super) was_serving: bool,
-    /// It has served under the version from which this node was just upgraded.
+    /// It served before the upgrade from 0.4.0 or earlier that this start completes.
     pub(super) is_inherited: bool,
 }
 
@@ -124,15 +124,6 @@ impl Offers<'_> {
 }
 
 impl FirstSeen {
-    /// The knowledge of a node of 0.4.0.
-    pub(super) fn of_members(members: BTreeMap<DataSet, Member>) -> Self {
-        Self { members, ..Self::default() }
-    }
-
-    pub(super) const fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-
     /// Whether the service has a home.
     pub(super) const fn exists(&self) -> bool {
         self.epoch.since_ms.is_some()
@@ -176,14 +167,6 @@ impl FirstSeen {
         }
     }
 
-    /// Completes a value that version 0.4.0 has written: its holds continue.
-    pub(super) fn upgrade(&mut self) {
-        if !self.held.is_empty() {
-            self.epoch.since_ms = ALWAYS;
-            self.knows_members = true;
-        }
-    }
-
     /// Adds the knowledge of another node.
     pub(super) fn merge(&mut self, other: Self) {
         self.advance(other.epoch);
@@ -194,7 +177,7 @@ impl FirstSeen {
 
         self.knows_members |= other.knows_members && other.epoch == self.epoch;
         for (data, member) in other.members.into_iter().take(MAX_MEMBERS) {
-            // Nodes of 0.4.0 may disagree about the past, and take an instance that is held only for TCP for a member.
+            // The stored data of 0.4.0 may differ between nodes, and may list a held instance as a member.
             let is_disputed = self.epoch.since_ms == ALWAYS && self.has_held(&data);
             if !is_disputed {
                 let is_kept = member.is_kept;
@@ -232,28 +215,28 @@ impl FirstSeen {
 
     /// Whether the node of this instance can name all members.
     pub(super) fn is_known_at(&self, endpoint: &Endpoint) -> bool {
-        endpoint.home.is_some_and(|record| record.knows_members) && Epoch::of(endpoint) == Some(self.epoch)
+        endpoint.home.unwrap_or_default().knows_members && Epoch::of(endpoint) == self.epoch
     }
 
     /// Learns from the instances of other nodes.
     pub(super) fn observe(&mut self, offers: Offers<'_>) {
         for endpoint in offers.others {
-            self.advance(Epoch::of(endpoint).unwrap_or_default());
-            self.has_connections |= endpoint.home.is_some_and(|record| record.has_connections);
+            self.advance(Epoch::of(endpoint));
+            self.has_connections |= endpoint.home.unwrap_or_default().has_connections;
         }
 
         for endpoint in offers.others {
-            let Some(record) = endpoint.home else { continue };
+            let record = endpoint.home.unwrap_or_default();
 
             if !self.exists() && !record.has_storage {
-                // An upgraded node has shown that this data needs no home.
+                // Stored data of 0.4.0 also lists instances that need no home.
                 self.members.remove(&endpoint.data_set());
             } else if self.epoch.since_ms == ALWAYS
                 && self.is_known_at(endpoint)
                 && endpoint.is_held_for_tcp()
                 && !record.is_member
             {
-                // The member may stem from a node of 0.4.0 that has not recognized this hold.
+                // The member may stem from the stored data of a 0.4.0 node that did not recognize this hold.
                 self.on_held(endpoint.data_set());
             }
         }
@@ -262,13 +245,9 @@ impl FirstSeen {
             self.members.retain(|data, _| offers.local.iter().any(|local| local.data == *data));
         }
 
-        // A released node keeps its own rules, and what it serves beside a store must still serve after its upgrade.
         let epoch = self.epoch;
-        let has_store =
-            self.exists() || !self.members.is_empty() || offers.serving_elsewhere().any(Endpoint::has_storage);
-        let is_member = |endpoint: &&Endpoint| {
-            endpoint.home.map_or(has_store, |record| record.is_member && Epoch::of(endpoint) == Some(epoch))
-        };
+        let is_member =
+            |endpoint: &&Endpoint| endpoint.home.unwrap_or_default().is_member && Epoch::of(endpoint) == epoch;
         for endpoint in offers.serving_elsewhere().filter(is_member) {
             self.add_endpoint(endpoint);
         }
@@ -355,7 +334,7 @@ impl FirstSeen {
         let member = self.members.get(&DataSet::of_hosts()).filter(|member| !member.is_kept)?;
         let has_other_storage = self.members.iter().any(|(data, other)| other.has_storage && !data.is_of_hosts());
 
-        (!has_other_storage && !offers.has_configured()).then_some((&member.node, member.knows_homes))
+        (!has_other_storage && !offers.has_configured()).then_some((&member.node, member.reports_removal))
     }
 
     /// Ends the home after the removal of its last configured instance, unless that would release an instance with storage.
@@ -376,7 +355,7 @@ impl FirstSeen {
         let member = Member {
             has_storage: endpoint.has_storage(),
             is_tcp: endpoint.protocol == Protocol::Tcp,
-            knows_homes: endpoint.home.is_some(),
+            reports_removal: true,
             ..Member::default()
         };
         self.add(endpoint.data_set(), endpoint.spiffe.node(), member);
@@ -384,7 +363,7 @@ impl FirstSeen {
 
     fn add_local(&mut self, local: &Local, node: &str) {
         let is_tcp = local.protocol == Protocol::Tcp;
-        let member = Member { has_storage: local.has_storage, is_tcp, knows_homes: true, ..Member::default() };
+        let member = Member { has_storage: local.has_storage, is_tcp, reports_removal: true, ..Member::default() };
         self.add(local.data.clone(), node, member);
     }
 

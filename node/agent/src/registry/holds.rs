@@ -18,7 +18,7 @@ const MAX_SERVICES: usize = 50_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct StoredHomes {
-    /// False if a released version has written the file.
+    /// False in stored data of 0.4.0. Always written as true.
     pub(super) knows_homes: bool,
     pub(super) services: BTreeMap<ServiceName, FirstSeen>,
 }
@@ -31,7 +31,7 @@ pub(super) type Declarations = BTreeMap<ServiceName, (Home, u64)>;
 pub(super) enum Start {
     /// Its own homes.
     Restart,
-    /// The directory of a released version.
+    /// The data directory of 0.4.0 or earlier.
     Upgrade,
     /// Nothing, because the node is new or its file was damaged.
     Empty,
@@ -103,11 +103,7 @@ pub(super) struct Holds {
 }
 
 impl Holds {
-    pub(super) fn new(mut stored: StoredHomes, start: Start) -> Self {
-        if !stored.knows_homes {
-            stored.services.values_mut().for_each(FirstSeen::upgrade);
-            stored.knows_homes = true;
-        }
+    pub(super) const fn new(stored: StoredHomes, start: Start) -> Self {
         Self {
             stored,
             is_unsaved: true,
@@ -126,13 +122,13 @@ impl Holds {
             home.merge(response);
         }
 
-        if home.has_moved_since(before.epoch()) {
+        if home.has_moved_since(before.epoch) {
             for (_, is_serving) in self.serving.iter_mut().filter(|(name, _)| name.service == *service) {
                 *is_serving = false;
             }
         }
         self.is_unsaved |= *home != before;
-        self.asked.insert(service.clone(), home.epoch());
+        self.asked.insert(service.clone(), home.epoch);
         self.reviewed.remove(service);
     }
 
@@ -168,7 +164,7 @@ impl Holds {
             }
 
             let is_running = !candidates.is_empty() || situation.services.contains_key(service);
-            let is_blank = home.members.is_empty() && home.epoch() == Epoch::default();
+            let is_blank = home.members.is_empty() && home.epoch == Epoch::default();
             let after = (!is_blank && (is_running || self.stored.services.len() < MAX_SERVICES)).then_some(home);
             self.is_unsaved |= after != before;
             self.stored.services.extend(after.map(|home| (service.clone(), home)));
@@ -205,7 +201,7 @@ impl Holds {
         review: &mut Review,
     ) {
         home.declare(service, declared, *revision);
-        self.asked.insert(service.clone(), home.epoch());
+        self.asked.insert(service.clone(), home.epoch);
 
         for candidate in candidates {
             home.has_connections |= candidate.has_connections;
@@ -232,7 +228,7 @@ impl Holds {
             others.filter(|other| other.key.node != situation.this && other.may_be_database()).collect();
         let mut local: Vec<_> = candidates.iter().map(|candidate| self.local(candidate, home)).collect();
 
-        let epoch = home.epoch();
+        let epoch = home.epoch;
         home.observe(Offers { node: situation.node, local: &local, others: &others });
         home.has_connections |= candidates.iter().any(|candidate| candidate.has_connections);
         // An old copy must not serve while this node asks where the home is now.
@@ -244,11 +240,11 @@ impl Holds {
 
         let offers = Offers { node: situation.node, local: &local, others: &others };
         home.add_own(offers);
-        let is_informed = situation.has_catalog && self.asked.get(service) == Some(&home.epoch());
+        let is_informed = situation.has_catalog && self.asked.get(service) == Some(&home.epoch);
         let removal = if situation.has_catalog { review_removal(service, home, offers, situation) } else { None };
         if is_informed {
             home.decide(offers, situation.now_ms);
-            self.asked.insert(service.clone(), home.epoch());
+            self.asked.insert(service.clone(), home.epoch);
         }
 
         // An instance that serves without a home shows that the service has none. That saves most questions.
@@ -323,7 +319,7 @@ fn preliminary_hold(local: &Local, home: &FirstSeen, may_have_missed: bool) -> H
         return home.hold(local.protocol);
     }
 
-    // An enroller of 0.4.0 would take an instance that is held only for TCP for a member, and name it in its response.
+    // A member that this node has not learned yet may declare `tcp`, so HTTP requests are held too.
     if home.exists() || home.needs_home(local) {
         return Hold::Service;
     }

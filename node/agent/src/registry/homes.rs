@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use starling_documents::HomeDocument;
 use starling_gossip::{Member, View};
 use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
-use starling_membership::HomeFormat;
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, Hold, MeshName, Place, ServiceName, atomic_file, clock};
 use tokio::time::Instant;
@@ -19,7 +18,8 @@ use tokio::time::Instant;
 use super::Registry;
 use super::admission::{Admitted, Entry};
 use super::first_seen::{Epoch, FirstSeen};
-use super::holds::{Declarations, Holds, Question, Situation, Start, StoredHomes};
+use super::holds::{Declarations, Holds, Question, Situation, StoredHomes};
+use super::migrate;
 use crate::home_reports;
 
 const FILE: &str = "databases.json";
@@ -66,13 +66,10 @@ impl SharedHomes {
         }
     }
 
-    fn export(&self, service: &str, format: HomeFormat) -> Option<Vec<u8>> {
+    fn export(&self, service: &str) -> Option<Vec<u8>> {
         let holds = self.0.lock();
         let home = holds.stored.services.get(&service.parse().ok()?)?;
-        match format {
-            HomeFormat::Home => serde_json::to_vec(home).ok(),
-            HomeFormat::Established => serde_json::to_vec(&home.members).ok(),
-        }
+        serde_json::to_vec(home).ok()
     }
 }
 
@@ -93,13 +90,7 @@ impl SavedHomes {
         let (file, stored) = StateFile::open(data_dir.join(FILE), OPTIONS, damaged);
         let is_lost = matches!(stored, Stored::Damaged(_));
 
-        let holds = match stored {
-            Stored::Found(stored @ StoredHomes { knows_homes: true, .. }) => Holds::new(stored, Start::Restart),
-            Stored::Found(stored) => Holds::new(stored, Start::Upgrade),
-            // A deleted file would have left its spare copy. So if an agent has run here, it was a version without holds.
-            Stored::Missing if has_run => Holds::new(StoredHomes::default(), Start::Upgrade),
-            Stored::Missing | Stored::Damaged(_) => Holds::new(StoredHomes::default(), Start::Empty),
-        };
+        let holds = migrate::holds(stored, has_run);
         Self {
             shared: SharedHomes(Arc::new(holds.into())),
             file,
@@ -178,9 +169,7 @@ impl SavedHomes {
 /// Reviews the holds when the catalog changes. Runs as long as the node.
 pub(crate) async fn follow(registry: Registry) {
     let homes = registry.homes.clone();
-    registry
-        .membership
-        .serve_homes(Box::new(move |service, format| homes.export(service, format).unwrap_or_default().into()));
+    registry.membership.serve_homes(Box::new(move |service| homes.export(service).unwrap_or_default().into()));
 
     tokio::join!(review_continually(&registry), ask_continually(&registry));
 }
@@ -267,11 +256,7 @@ async fn ask(registry: &Registry, service: &ServiceName, question: &Question) ->
     let responses = join_all(asked.iter().map(|member| membership.home_at(member.address.quic(), service))).await;
 
     // A member that does not know the service responds with nothing.
-    let parse = |(format, json): (HomeFormat, bytes::Bytes)| match format {
-        HomeFormat::Home => serde_json::from_slice(&json).unwrap_or_default(),
-        HomeFormat::Established => FirstSeen::of_members(serde_json::from_slice(&json).unwrap_or_default()),
-    };
-    responses.into_iter().flatten().map(parse).collect()
+    responses.into_iter().flatten().map(|json| serde_json::from_slice(&json).unwrap_or_default()).collect()
 }
 
 /// The enrollers, which are trusted and long-lived, and members that may run the service. No other node may move its home.
@@ -293,7 +278,7 @@ fn members_to_ask<'v>(
     asked.truncate(MAX_ASKED);
 
     // The best source is a node with an instance that has the highest epoch, and knows its members.
-    let rank = |instance: &Endpoint| (Epoch::of(instance), instance.home.is_some_and(|record| record.knows_members));
+    let rank = |instance: &Endpoint| (Epoch::of(instance), instance.home.unwrap_or_default().knows_members);
     let instances = view.services.get(service).into_iter().flat_map(|instances| instances.iter());
     let ranks: BTreeMap<_, _> = instances.map(|instance| (instance.key.node, rank(instance))).collect();
     others.retain(|member| may_run(member) && (asked.is_empty() || ranks.contains_key(&member.id)));
@@ -309,9 +294,10 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::registry::holds::Start;
 
     /// The file of a node of 0.4.0 that has seen `db` on host `a`, and holds it on host `b`.
-    const RELEASED_FILE: &str = r#"{"upgraded": null, "services": {"db":
+    const FILE_OF_0_4: &str = r#"{"upgraded": null, "services": {"db":
         {"established": {"containers/a": {"node": "a", "absent_hours": 3}}, "held": ["containers/b"]}}}"#;
 
     fn home_of_db(homes: &SavedHomes) -> Option<Vec<String>> {
@@ -321,7 +307,7 @@ mod tests {
 
     async fn upgraded_directory() -> TempDir {
         let directory = tempfile::tempdir().unwrap();
-        std::fs::write(directory.path().join(FILE), RELEASED_FILE).unwrap();
+        std::fs::write(directory.path().join(FILE), FILE_OF_0_4).unwrap();
 
         let mut homes = SavedHomes::load(directory.path(), true, &DamagedFiles::default());
         assert_eq!(homes.shared.0.lock().start, Start::Upgrade);
@@ -330,14 +316,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn file_keeps_the_fields_of_the_released_version() {
+    async fn file_has_the_fields_that_a_rollback_reads() {
         let directory = upgraded_directory().await;
 
         let file: serde_json::Value =
             serde_json::from_slice(&std::fs::read(directory.path().join(FILE)).unwrap()).unwrap();
         let db = &file["services"]["db"];
         assert_eq!(db["established"]["containers/a"]["node"], "a");
-        assert_eq!(db["established"]["containers/a"]["absent_hours"], 3);
+        assert_eq!(db["established"]["containers/a"]["knows_homes"], false);
+        assert_eq!(file["knows_homes"], true);
         assert_eq!(db["held"], serde_json::json!(["containers/b"]));
     }
 
@@ -365,16 +352,6 @@ mod tests {
             let homes = SavedHomes::load(directory.path(), true, &DamagedFiles::default());
 
             assert!(homes.is_lost && homes.shared.0.lock().start == Start::Empty, "{accident:?}");
-        }
-    }
-
-    #[test]
-    fn missing_file_is_an_upgrade_only_in_a_used_directory() {
-        for (has_run, expected) in [(true, Start::Upgrade), (false, Start::Empty)] {
-            let directory = tempfile::tempdir().unwrap();
-            let homes = SavedHomes::load(directory.path(), has_run, &DamagedFiles::default());
-
-            assert_eq!(homes.shared.0.lock().start, expected);
         }
     }
 }

@@ -53,7 +53,7 @@ pub struct Instance {
     pub cluster: Option<ClusterId>,
     /// The instance has data that outlives its program, so that its service needs a home (decision 97).
     pub has_storage: bool,
-    /// The instance ran when this agent started. After an upgrade, it therefore keeps serving.
+    /// The instance ran when this agent started. After an upgrade from 0.4.0 or earlier, it therefore keeps serving.
     pub predates_agent: bool,
     /// The address of a sidecar's pod, at which its program may listen instead of loopback.
     pub fallback_address: Option<IpAddr>,

@@ -41,14 +41,13 @@ pub(super) fn build(
     let hold = |number| standing.holds.get(&number).copied().unwrap_or_default();
     let record_of = |port, number| {
         let record = port_record(port, health(number), is_closed(number));
-        // Mark a held port as strict. Callers never fall back to an unhealthy endpoint that is strict, even if they run
-        // an older version.
+        // Mark a held port as strict. Callers never fall back to an unhealthy endpoint that is strict.
         v1::PortRecord { strict: record.strict || hold(number) >= Hold::Service, ..record }
     };
 
     let mut default = record_of(&instance.default_port, number);
     if !instance.has_ports() {
-        // The pod declares no port. Older versions refuse a record without a port, but forward one without a protocol and
+        // The pod declares no port. Nodes refuse a record without a port, but forward one without a protocol and
         // do not use it. So the record gets a dummy port and no protocol.
         default.set_protocol(v1::Protocol::Unspecified);
         default.port = 1;

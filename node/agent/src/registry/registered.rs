@@ -27,7 +27,7 @@ const CHECK_WAIT: Duration = Duration::from_secs(3);
 /// The registered instances, kept in `node.data_dir` over restarts.
 pub(crate) struct Registrations {
     file: StateFile<BTreeMap<MeshName, Registration>>,
-    /// The key of an instance with the default name is its service, as in the files of released versions.
+    /// The key of an instance with the default name is its service.
     all: BTreeMap<MeshName, Registration>,
     /// The keys of `all` at the start of this process.
     restored: BTreeSet<MeshName>,

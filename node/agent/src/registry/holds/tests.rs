@@ -1,10 +1,12 @@
 //! Small meshes whose nodes exchange records and responses, without I/O.
 
+use starling_host::state_file::Stored;
 use starling_proto::mesh::v1;
 use starling_proto::testing::endpoint;
 use starling_proto::{CONTAINER_LABEL, HELD_LABEL, Protocol, VOLUMES_LABEL};
 
 use super::*;
+use crate::registry::migrate;
 
 /// The enroller, which runs no instance.
 const ENROLLER: u8 = 9;
@@ -23,7 +25,7 @@ enum Kind {
 use Kind::{Cache, Registered, Replica, Volume};
 
 struct Node {
-    /// `None` for a released version, which holds nothing here.
+    /// `None` while the node runs 0.4.0 or earlier. The other nodes refuse it, so they do not see it.
     holds: Option<Holds>,
     instance: Option<Kind>,
     predates_agent: bool,
@@ -58,14 +60,14 @@ impl Mesh {
         mesh
     }
 
-    fn released() -> Self {
+    fn before_upgrade() -> Self {
         let mut mesh = Self::new();
         mesh.nodes.values_mut().for_each(|node| node.holds = None);
         mesh
     }
 
     fn add_node(&mut self, n: u8) {
-        let holds = Some(Holds::new(StoredHomes::default(), Start::Empty));
+        let holds = Some(migrate::holds(Stored::Missing, false));
         let declared = Declarations::new();
         let node =
             Node { holds, instance: None, predates_agent: false, is_held: false, is_up: true, side: 0, declared };
@@ -97,22 +99,18 @@ impl Mesh {
     /// Starts the agent from its file. Returns whether its instance was held at any time.
     fn boot(&mut self, n: u8) -> bool {
         let file = serde_json::to_string(&self.node(n).holds.as_ref().unwrap().stored).unwrap();
-        self.start_agent(n, &file, Start::Restart);
-        self.node(n).is_held | self.settle().contains(&n)
+        self.boot_from(n, &file)
     }
 
-    /// Like [`Self::boot`], with the file of a released version.
-    fn upgrade(&mut self, n: u8, file: &str) -> bool {
-        self.start_agent(n, file, Start::Upgrade);
-        self.node(n).is_held | self.settle().contains(&n)
-    }
-
-    fn start_agent(&mut self, n: u8, file: &str, start: Start) {
+    /// Like [`Self::boot`], with the file of any release.
+    fn boot_from(&mut self, n: u8, file: &str) -> bool {
         let node = self.node(n);
-        node.holds = Some(Holds::new(serde_json::from_str(file).unwrap(), start));
+        node.holds = Some(migrate::holds(Stored::Found(serde_json::from_str(file).unwrap()), true));
         node.is_up = true;
         node.predates_agent = true;
         self.review(n, false);
+
+        self.node(n).is_held | self.settle().contains(&n)
     }
 
     /// Reaches the nodes that are up and not cut off.
@@ -141,7 +139,7 @@ impl Mesh {
     fn peers_of(&self, n: u8) -> impl Iterator<Item = (u8, &Node)> {
         let side = self.nodes[&n].side;
         let peers = self.nodes.iter().filter(move |(other, node)| **other != n && node.is_up && node.side == side);
-        peers.map(|(other, node)| (*other, node))
+        peers.filter(|(_, node)| node.holds.is_some()).map(|(other, node)| (*other, node))
     }
 
     fn ask(&mut self, n: u8, question: &Question) {
@@ -201,15 +199,12 @@ impl Node {
         let kind = self.instance?;
         let labels =
             [(CONTAINER_LABEL, kind != Registered), (VOLUMES_LABEL, kind == Volume), (HELD_LABEL, self.is_held)];
-        let record = |holds: &Holds| {
-            let home = holds.stored.services.get(&db()).map_or_default(|home| home.record(&data(n, kind)));
-            v1::HomeRecord { has_storage: kind != Cache, ..home }
-        };
+        let home = self.holds.as_ref()?.stored.services.get(&db()).map_or_default(|home| home.record(&data(n, kind)));
 
         Some(Endpoint {
             protocol: Protocol::Tcp,
             labels: labels.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| (key, "true")).collect(),
-            home: self.holds.as_ref().map(record),
+            home: Some(v1::HomeRecord { has_storage: kind != Cache, ..home }),
             ..endpoint("db", n)
         })
     }
@@ -221,6 +216,12 @@ fn mesh_with(instances: &[(u8, Kind)]) -> Mesh {
         mesh.start(*n, *kind);
     }
     mesh
+}
+
+/// A file of 0.4.0 in which `db` has one member and no hold.
+fn file_of_0_4(data: &str, node: &str) -> String {
+    let member = serde_json::json!({"node": node, "absent_hours": 0});
+    serde_json::json!({"services": {"db": {"established": {data: member}}}}).to_string()
 }
 
 fn on(host: &str) -> Home {
@@ -384,14 +385,14 @@ fn home_stays_while_a_registered_instance_is_down_or_another_one_runs() {
 }
 
 #[test]
-fn deregistration_on_a_released_node_ends_the_home_too() {
+fn deregistration_before_an_upgrade_ends_the_home_too() {
     let mut mesh = Mesh::new();
     mesh.node(1).holds = None;
-    mesh.start(1, Registered);
+    mesh.boot_from(ENROLLER, &file_of_0_4("hosts", "n1"));
     mesh.start(2, Cache);
-    assert_eq!(mesh.serving(), [1]);
+    assert!(mesh.serving().is_empty());
 
-    mesh.stop(1);
+    mesh.boot_from(1, "{}");
     assert_eq!(mesh.serving(), [2]);
 }
 
@@ -480,13 +481,13 @@ fn all_instances_keep_serving_when_anywhere_is_deleted() {
 #[test]
 fn upgrade_in_any_order_holds_no_instance_that_serves() {
     for order in [[1, 2, 3, ENROLLER], [ENROLLER, 3, 2, 1], [3, 1, ENROLLER, 2]] {
-        let mut mesh = Mesh::released();
+        let mut mesh = Mesh::before_upgrade();
         for (n, kind) in [(1, Volume), (2, Volume), (3, Cache)] {
             mesh.start(n, kind);
         }
 
         for n in order {
-            assert!(!mesh.upgrade(n, "{}"), "{n} of {order:?}");
+            assert!(!mesh.boot_from(n, "{}"), "{n} of {order:?}");
             assert_eq!(mesh.serving(), [1, 2, 3], "{n} of {order:?}");
         }
         mesh.add_node(4);
@@ -497,14 +498,14 @@ fn upgrade_in_any_order_holds_no_instance_that_serves() {
 
 #[test]
 fn upgrade_of_all_hosts_at_once_holds_no_instance_that_has_served() {
-    let mut mesh = Mesh::released();
+    let mut mesh = Mesh::before_upgrade();
     for (n, kind) in [(1, Volume), (2, Volume), (3, Cache)] {
         mesh.start(n, kind);
     }
     mesh.nodes.values_mut().for_each(|node| node.is_up = false);
 
     for n in [1, 2, 3, ENROLLER] {
-        assert!(!mesh.upgrade(n, "{}"), "{n}");
+        assert!(!mesh.boot_from(n, "{}"), "{n}");
     }
     assert_eq!(mesh.serving(), [1, 2, 3]);
 }
@@ -520,58 +521,54 @@ fn upgrade_releases_no_held_instance() {
     };
 
     for kind in [Volume, Cache] {
-        let mut mesh = Mesh::released();
+        let mut mesh = Mesh::before_upgrade();
         mesh.node(2).instance = Some(kind);
         mesh.node(2).is_held = true;
 
         // The enroller has missed the move from n2 to n1, whose database is stopped now.
-        mesh.upgrade(ENROLLER, &file(&["n1", "n2"], &[]));
-        mesh.upgrade(2, &file(&["n1"], &["containers/n2"]));
+        mesh.boot_from(ENROLLER, &file(&["n1", "n2"], &[]));
+        mesh.boot_from(2, &file(&["n1"], &["containers/n2"]));
         assert!(mesh.serving().is_empty(), "{kind:?}");
 
-        mesh.upgrade(1, &file(&["n1"], &[]));
+        mesh.boot_from(1, &file(&["n1"], &[]));
         mesh.start(1, Volume);
         assert_eq!(mesh.serving(), [1], "{kind:?}");
     }
 }
 
 #[test]
-fn stopped_database_of_a_released_node_keeps_its_home() {
+fn stopped_database_in_a_file_of_0_4_keeps_its_home() {
     let mut mesh = Mesh::new();
     mesh.node(1).holds = None;
-    mesh.start(1, Volume);
-    mesh.stop(1);
+    mesh.boot_from(ENROLLER, &file_of_0_4("containers/n1", "n1"));
 
     mesh.start(2, Volume);
     assert!(mesh.serving().is_empty());
 }
 
 #[test]
-fn cache_that_a_released_node_has_served_gets_no_home() {
-    for upgraded in [&[ENROLLER, 2, 1][..], &[ENROLLER, 2]] {
-        let mut mesh = Mesh::released();
-        mesh.start(1, Cache);
-        for n in upgraded {
-            mesh.upgrade(*n, "{}");
-        }
-
-        mesh.stop(1);
-        mesh.start(2, Volume);
-        assert_eq!(mesh.serving(), [2], "{upgraded:?}");
+fn cache_in_a_file_of_0_4_gets_no_home() {
+    let mut mesh = Mesh::before_upgrade();
+    mesh.start(1, Cache);
+    for n in [ENROLLER, 2, 1] {
+        mesh.boot_from(n, &file_of_0_4("containers/n1", "n1"));
     }
+
+    mesh.stop(1);
+    mesh.start(2, Volume);
+    assert_eq!(mesh.serving(), [2]);
 }
 
 #[test]
-fn hold_that_a_released_node_has_not_recognized_survives_its_upgrade() {
-    let mut mesh = Mesh::released();
+fn hold_survives_the_upgrade_of_a_node_whose_file_lists_it_as_a_member() {
+    let mut mesh = Mesh::before_upgrade();
     mesh.start(1, Volume);
     for n in [ENROLLER, 1, 2] {
-        mesh.upgrade(n, "{}");
+        mesh.boot_from(n, "{}");
     }
     mesh.start(2, Volume);
 
-    let member = serde_json::json!({"node": "n2", "absent_hours": 0});
-    mesh.upgrade(3, &serde_json::json!({"services": {"db": {"established": {"containers/n2": member}}}}).to_string());
+    mesh.boot_from(3, &file_of_0_4("containers/n2", "n2"));
 
     assert!(!mesh.node(3).holds.as_ref().unwrap().stored.services[&db()].contains(&data(2, Volume)));
     assert!(mesh.boot(2));
