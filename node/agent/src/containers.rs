@@ -63,6 +63,9 @@ pub(crate) struct Containers {
     connector: Option<Channel<Report, Request>>,
     /// The connector has sent its first inventory.
     is_current: bool,
+    /// The connector is too old for this agent. It gets no captures, so it leaves the rules of containers as they are. The
+    /// connection stays open, because its end shows that the connector restarts.
+    is_outdated: bool,
     inventory: Inventory,
     captured: BTreeMap<ContainerKey, Captured>,
     /// Containers whose process has ended, and that the engine still lists.
@@ -124,6 +127,7 @@ impl Containers {
         let mut containers = Self {
             connector: None,
             is_current: false,
+            is_outdated: false,
             inventory: Inventory::default(),
             captured: BTreeMap::new(),
             ended: BTreeSet::new(),
@@ -150,6 +154,7 @@ impl Containers {
         containers.reconnect().await;
         let first_inventory = async {
             while !containers.is_current
+                && !containers.is_outdated
                 && let Some(connector) = &mut containers.connector
             {
                 let report = connector.recv().await;
@@ -239,12 +244,14 @@ impl Containers {
                 }
                 Err(error) => tracing::warn!(%key, %error, "the sockets of a container cannot be used"),
             },
+            Some((Report::Inventory(inventory), _)) if inventory.is_outdated() => self.is_outdated = true,
             Some((Report::Inventory(inventory), _)) => self.on_inventory(inventory),
             Some((Report::Exited(exit), _)) => self.new_exits.push(*exit),
             Some((Report::Direct(_), _)) => {}
             None => {
                 self.connector = None;
                 self.is_current = false;
+                self.is_outdated = false;
                 self.requested = None;
                 self.sent_exclusions.clear();
                 self.held = HeldLookups::default();
@@ -513,7 +520,7 @@ impl Containers {
 
         let excluded = self.exclusions.services().map(|service| (service.clone(), node.pod_rules()));
         let excluded: ExcludedServices = excluded.collect();
-        if self.inventory.knows_homes && excluded != self.sent_exclusions {
+        if excluded != self.sent_exclusions {
             connector.send(&Request::Exclude(excluded.clone()), &[]);
             self.sent_exclusions = excluded;
         }
@@ -609,6 +616,7 @@ impl Containers {
             without_ports: without_ports.collect(),
             opened,
             inventory: self.is_current.then_some(&self.inventory),
+            is_connector_outdated: self.is_outdated,
             captured: self.captured.values().filter(|captured| captured.serving.is_some()).count(),
             problems: problems.filter_map(|(key, problem)| Some((name(key)?, problem.as_str()))).collect(),
             range: node.state.discovery.vips.range(),

@@ -292,8 +292,7 @@ impl Connector {
     }
 
     fn inventory(&self) -> Inventory {
-        let mut inventory =
-            Inventory { damaged_files: self.damaged_files.list(), knows_homes: true, ..Inventory::default() };
+        let mut inventory = Inventory { damaged_files: self.damaged_files.list(), ..Inventory::of_this_release() };
         for (socket, snapshot) in &self.engines {
             if let Some(state) = &snapshot.state {
                 inventory.engines.insert(socket.clone(), state.clone());

@@ -42,6 +42,8 @@ impl fmt::Display for ContainerKey {
 }
 
 /// A running container with a label of Starling.
+///
+/// The connector stores it across its own upgrade, so the fields that were added after 0.2c have defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
     /// The engine's id.
@@ -54,9 +56,6 @@ pub struct Container {
     pub start_ticks: Option<u64>,
     /// When the main process started.
     pub started: Timestamp,
-    /// When the container was created. Only agents of 0.4.0 read it, and a connector up to 0.3.0 leaves it out.
-    #[serde(default)]
-    pub created: Timestamp,
     /// The labels of Starling and of Compose. Others may contain secrets.
     pub labels: BTreeMap<String, String>,
     /// The ports that the container exposes, such as `8080/tcp`.
@@ -75,8 +74,8 @@ pub struct Container {
     /// The host's paths of the volumes and directories that it may write to.
     #[serde(default)]
     pub volumes: BTreeSet<String>,
-    /// Whether it has a named volume, or a writable directory of the host. A connector up to 0.4.0 leaves it out.
-    #[serde(default)]
+    /// Whether it has a named volume, or a writable directory of the host. `None` for a container that was not inspected,
+    /// and in stored data of 0.4.0 or earlier.
     pub storage: Option<bool>,
 }
 
@@ -155,7 +154,7 @@ impl Container {
         is_one_off(&self.labels)
     }
 
-    /// Whether it keeps data when it is replaced. If the connector does not say, any volume counts.
+    /// Whether it keeps data when it is replaced. If that is unknown, any volume counts.
     pub fn has_storage(&self) -> bool {
         self.storage.unwrap_or(!self.volumes.is_empty())
     }
@@ -247,8 +246,6 @@ pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Defaul
 pub(crate) struct Inspection {
     id: String,
     name: String,
-    #[serde(default)]
-    created: String,
     state: State,
     config: Config,
     host_config: HostConfig,
@@ -333,7 +330,7 @@ impl Inspection {
     /// Returns `None` if the container does not run, or has no label of Starling. Its networks count as internal until they
     /// are inspected.
     pub(crate) fn into_container(self) -> Option<Container> {
-        let Self { id, name, created, state, config, host_config, network_settings, mounts } = self;
+        let Self { id, name, state, config, host_config, network_settings, mounts } = self;
         if state.pid <= 0 || !config.labels.keys().any(|key| is_own_label(key)) {
             return None;
         }
@@ -360,7 +357,6 @@ impl Inspection {
             pid: state.pid,
             start_ticks: start_ticks(state.pid),
             started: state.started_at.parse().unwrap_or_default(),
-            created: created.parse().unwrap_or_default(),
             exposed_ports: config.exposed_ports.keys().cloned().collect(),
             lifecycle,
             is_unchecked: state.status == "running" && state.health.status == "starting",
@@ -393,14 +389,14 @@ mod tests {
     }
 
     #[test]
-    fn any_volume_is_storage_if_the_connector_does_not_say() {
+    fn any_volume_is_storage_in_stored_data_of_0_4() {
         let volumes = ["/var/lib/docker/volumes/3f/_data".to_owned()].into();
         let anonymous = Container { volumes, storage: Some(false), ..Container::default() };
         assert!(!anonymous.has_storage());
 
-        let mut released = serde_json::to_value(anonymous).unwrap();
-        released.as_object_mut().unwrap().remove("storage").unwrap();
-        assert!(Container::deserialize(released).unwrap().has_storage());
+        let mut stored = serde_json::to_value(anonymous).unwrap();
+        stored.as_object_mut().unwrap().remove("storage").unwrap();
+        assert!(Container::deserialize(stored).unwrap().has_storage());
         assert!(!Container::default().has_storage());
     }
 }

@@ -18,6 +18,7 @@ pub type Projects = BTreeMap<String, Project>;
 
 /// A Compose project.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Project {
     /// The names of its containers and services on this host, in lower case.
     pub names: BTreeSet<String>,
@@ -25,13 +26,10 @@ pub struct Project {
     /// host must not hold back.
     pub starting: Option<BTreeSet<String>>,
     /// The project's labelled containers, whether they run or not. Only their ids, names and labels are known.
-    #[serde(default)]
     pub containers: Vec<Container>,
     /// The ids of those `containers` that are about to run, or have just begun to.
-    #[serde(default)]
     pub launching: BTreeSet<String>,
     /// Set with `starting`, for Podman: the part of `names` that containers outside the project have too.
-    #[serde(default)]
     pub shared_names: BTreeSet<String>,
 }
 

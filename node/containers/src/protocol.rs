@@ -1,4 +1,5 @@
-//! The messages between the connector and the agent, and the files that they share. Both are the same program.
+//! The messages between the connector and the agent, and the files that they share. Both are the same program, but
+//! their releases differ during an upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_host::capture::{DirectReading, HeldLookups, PodRules, Redirects};
 use starling_host::state_file::DamagedFile;
 use starling_proto::ServiceName;
+use starling_proto::release::PROTOCOL;
 
 use crate::container::{Container, ContainerKey, Exit, NetworkNames};
 use crate::projects::Projects;
@@ -54,7 +56,7 @@ pub enum Request {
     /// Makes the host drop these DNS queries, for the projects in which a container is starting and not captured yet.
     Hold(HeldLookups),
     /// Shuts all ports of these services' containers until [`Request::Capture`] names them, also after a reboot. Comes before
-    /// the first such request, and only if [`Inventory::knows_homes`] is set.
+    /// the first such request.
     Exclude(ExcludedServices),
 }
 
@@ -71,38 +73,48 @@ pub struct WantedCapture {
 }
 
 /// The connector's view of the engines and their containers.
+///
+/// Missing fields are accepted, so that the agent can recognize an [outdated](Self::is_outdated) connector.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Inventory {
     /// The engines in use, by their sockets.
     pub engines: BTreeMap<PathBuf, EngineState>,
     /// The running containers that have a label of Starling.
     pub containers: BTreeMap<ContainerKey, Container>,
     /// The names in the networks of these containers. A network is missing while they are unknown.
-    #[serde(default)]
     pub names: NetworkNames,
     /// The part of `names` that a container has for another reason than being a labelled Compose service of that name.
-    #[serde(default)]
     pub other_names: NetworkNames,
     /// The Compose projects.
-    #[serde(default)]
     pub projects: Projects,
     /// The addresses of all containers, labelled or not, each with the id of its container.
-    #[serde(default)]
     pub addresses: BTreeMap<Ipv4Addr, String>,
     /// The ids of the containers that have a label of Starling, whether they run or not.
-    #[serde(default)]
     pub labelled: BTreeSet<String>,
     /// Why the rules of a container are missing or outdated.
     pub failures: BTreeMap<ContainerKey, String>,
-    /// The connector's damaged state files. A connector up to 0.4.0 leaves them out.
-    #[serde(default)]
+    /// The connector's damaged state files.
     pub damaged_files: Vec<DamagedFile>,
-    /// The connector accepts [`Request::Exclude`]. A connector up to 0.4.0 would close the connection.
-    #[serde(default)]
+    /// The connector's [`PROTOCOL`]; 0 from 0.5.0 and earlier.
+    pub protocol: u32,
+    /// True from 0.5.0 on. Without it, an agent of 0.5.0 sends no [`Request::Exclude`].
     pub knows_homes: bool,
 }
 
+starling_proto::until_protocol!(6, "delete `Inventory::knows_homes`, and its use in `is_outdated`");
+
 impl Inventory {
+    /// An empty inventory of this release.
+    pub(crate) fn of_this_release() -> Self {
+        Self { protocol: PROTOCOL, knows_homes: true, ..Self::default() }
+    }
+
+    /// Whether the connector is older than the previous release. The agent must not use its inventory then.
+    pub const fn is_outdated(&self) -> bool {
+        self.protocol < PROTOCOL - 1 && !self.knows_homes
+    }
+
     /// False if containers may be missing, because an engine does not respond.
     pub fn is_complete(&self) -> bool {
         self.engines.values().all(|state| *state == EngineState::Connected)
@@ -116,4 +128,32 @@ pub enum EngineState {
     Connected,
     /// The last error.
     Failed(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_connector_before_the_previous_release_is_outdated() {
+        for (inventory, is_outdated) in [
+            (json!({"engines": {}, "containers": {}, "projects": {"shop": {"names": []}}, "failures": {}}), true),
+            (json!({"protocol": PROTOCOL - 2}), true),
+            (json!({"knows_homes": true}), false),
+            (json!({"protocol": PROTOCOL}), false),
+            (json!({"protocol": PROTOCOL + 1, "later_field": 1}), false),
+        ] {
+            assert_eq!(Inventory::deserialize(&inventory).unwrap().is_outdated(), is_outdated, "{inventory}");
+        }
+    }
+
+    #[test]
+    fn inventory_names_its_protocol_and_has_the_flag_of_0_5() {
+        let sent = serde_json::to_value(Inventory::of_this_release()).unwrap();
+
+        assert_eq!(sent["protocol"], PROTOCOL);
+        assert_eq!(sent["knows_homes"], true);
+    }
 }

@@ -7,6 +7,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_containers::{DIRECTORY, EngineState, Inventory, STATE_DIRECTORY};
 use starling_host::dns::VirtualIpRange;
 use starling_proto::ServiceName;
+use starling_proto::release::PREVIOUS_RELEASE;
 
 use crate::name_list::list;
 
@@ -19,6 +20,7 @@ pub(super) const SLOW_START: Duration = Duration::from_mins(2);
 pub(super) struct Facts<'f> {
     /// `None` without a connection to the connector.
     pub(super) inventory: Option<&'f Inventory>,
+    pub(super) is_connector_outdated: bool,
     pub(super) captured: usize,
     /// The name of a container, and what is wrong with it.
     pub(super) problems: Vec<(&'f str, &'f str)>,
@@ -41,6 +43,15 @@ pub(super) struct Facts<'f> {
 
 /// Returns no results on a host without an engine.
 pub(super) fn reports(facts: &Facts<'_>) -> Vec<CheckReport> {
+    if facts.is_connector_outdated {
+        // The log has only this text, so it names the step too.
+        let found = format!(
+            "the connector is older than {PREVIOUS_RELEASE}: containers keep their rules, but are not served until you \
+             restart starling-containers with this release"
+        );
+        return vec![CheckReport::warning(CHECK, found, "systemctl restart starling-containers")];
+    }
+
     let Some(inventory) = facts.inventory else {
         let found = "the connector does not respond: new containers do not join, policies do not shut their ports, \
                      and no container is served after a restart of the agent";

@@ -54,7 +54,6 @@ pub struct PodRules {
     /// Mesh names are also redirected if the search domain of this Kubernetes namespace follows them.
     pub search_namespace: Option<String>,
     /// Further names that are redirected. One without a final dot matches before any domain.
-    #[serde(default)]
     pub aliases: BTreeSet<String>,
     /// The rules for direct connections to the pod.
     pub inbound: InboundRules,

@@ -43,7 +43,6 @@ pub struct InboundRules {
     /// Addresses from which the agent and the kubelet connect to the pod.
     pub node: BTreeSet<IpAddr>,
     /// The networks of a container. Callers from there may be about to be captured, so they wait before they are rejected.
-    #[serde(default)]
     pub networks: Vec<Ipv4Net>,
 }
 
