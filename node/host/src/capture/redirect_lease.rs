@@ -107,11 +107,7 @@ impl State {
         }
 
         match lease {
-            Lease::Active { is_reserved: false, .. } => match self.write(&[ACTIVE, UNPRIVILEGED], lease) {
-                // Rules of version 0.2.0 lack the second set, and always lead to the configured port.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => self.write(&[ACTIVE], lease)?,
-                written => written?,
-            },
+            Lease::Active { is_reserved: false, .. } => self.write(&[ACTIVE, UNPRIVILEGED], lease)?,
             _ => self.write(&[ACTIVE], lease)?,
         }
 
@@ -148,13 +144,14 @@ mod tests {
 
         #[test]
         #[ignore = "needs root and nft"]
-        fn lease_is_active_until_released_also_without_the_second_set() {
+        fn lease_is_active_until_released() {
             let test = || {
                 let is_active = || ruleset::installed(&nftables::find_nft()).unwrap().1.active;
                 let lease = RedirectLease::open().unwrap();
                 assert!(!lease.renew(AddressFamilies::BOTH, false).unwrap());
 
-                SELECTED.replace("set active { type nf_proto; flags timeout; }").unwrap();
+                let sets = [ACTIVE, UNPRIVILEGED].map(|name| format!("set {name} {{ type nf_proto; flags timeout; }}"));
+                SELECTED.replace(&sets.join("\n")).unwrap();
                 assert!(lease.renew(AddressFamilies::BOTH, false).unwrap());
                 assert!(is_active());
 

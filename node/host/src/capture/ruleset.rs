@@ -58,8 +58,7 @@ impl InstalledRules {
     /// Parses the output of `nft -j list ruleset`.
     fn of(ruleset: &Value) -> Self {
         let chain = |table: Table, name| table.find("rule", ruleset).filter(move |rule| rule["chain"] == name);
-        // Version 0.2.0 had a chain in the other table.
-        let shut = chain(SHUT, LAST_SHUT_CHAIN).chain(chain(SELECTED, "shut"));
+        let shut = chain(SHUT, LAST_SHUT_CHAIN);
         let has_elements = |set: &Value| set["elem"].as_array().is_some_and(|elements| !elements.is_empty());
         Self {
             captures: SELECTED.find("rule", ruleset).any(is_redirect),
@@ -645,7 +644,7 @@ mod tests {
         let standing = of(vec![
             rule("starling", "redirects", json!([{"redirect": {"port": 1}}])),
             rule("starling-shut", "input", dport(json!(8080))),
-            rule("starling", "shut", dport(json!({"set": [1, 2]}))),
+            rule("starling-shut", "input", dport(json!({"set": [1, 2]}))),
             rule("other", "input", dport(json!(9090))),
             set(json!([{"elem": {"val": "ipv4", "timeout": 5}}])),
         ]);
