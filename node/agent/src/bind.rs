@@ -189,7 +189,7 @@ impl BoundSockets {
     /// Binds the further ports for captured connections: the reserved port, and `::1` if the host has IPv6.
     ///
     /// Redirects go to the reserved port, which no unprivileged program can bind. The `configured` port serves unprivileged
-    /// nodes and the redirects of older versions.
+    /// nodes.
     fn bind_capture_ports(&mut self, configured: SocketAddr) {
         let reserved = capture::reserved_port(configured.port(), capture::CAPTURE_PORT);
         let is_configured = configured.is_ipv4() && self.is_bound(configured);

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use starling_admin::ListenerReport;
@@ -31,7 +31,7 @@ use crate::syn_filters::SynFilters;
 use crate::traffic_capture::{self, RESOLV_CONF};
 use crate::vips::{NamespaceVips, Vips};
 
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 /// Time from the first response of a member until the services of all members are known.
 const CATALOG_SYNC_TIME: Duration = Duration::from_secs(1);
 
@@ -95,9 +95,6 @@ impl DnsServers {
         let zone = Zone::try_new(&loaded.config.dns.suffix, Arc::clone(vips))
             .map_err(|error| problem(&loaded.key("dns.suffix"), error.to_string(), "leave it out for \"mesh\""))?;
         vips.set_complete(false);
-        if address.port() == DNS_PORT {
-            vips.assume_uses(SystemTime::now());
-        }
 
         for namespace in &mut bound.namespaces {
             let namespace_vips = NamespaceVips::new(&namespace.netns, &namespace.source);

@@ -168,7 +168,9 @@ impl Node {
         // An error up to here does not affect an earlier process.
         inheritance.release().await;
         let (admin_server, rate_limit_service) = bound.bind_control(loaded)?;
-        let vips = Arc::new(VirtualIpTable::open(bound.vip_range, config.node.data_dir.join(VirtualIpTable::FILE)));
+        let is_resolver = config.dns.listen.is_some_and(|listen| listen.address.port() == dns::DNS_PORT);
+        let vips_file = config.node.data_dir.join(VirtualIpTable::FILE);
+        let vips = Arc::new(VirtualIpTable::open(bound.vip_range, vips_file, is_resolver));
         let dns = DnsServers::bind(&mut bound, loaded, &vips, programs)?;
         // Close unused inherited sockets.
         drop(std::mem::take(&mut bound.inherited_fds));

@@ -16,7 +16,7 @@ use crate::state::State;
 
 /// Maximum time of a search in the requests.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
-/// Released versions give a block of traces only the time of saving. Its requests ended up to this many milliseconds earlier.
+/// A stored block of traces without a label has only the time of saving. Its requests ended up to this many milliseconds earlier.
 const MAX_SAVE_DELAY: u64 = 60_000;
 
 pub(crate) fn requests(state: &State, query: RequestsQuery) -> Found<Span> {

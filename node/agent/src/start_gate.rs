@@ -3,6 +3,8 @@
 //! The start gate holds requests until then. A node that joins an existing mesh and has never had its policies locks the
 //! gate: after `POLICY_TIMEOUT` it refuses requests, instead of serving them with the policies on disk.
 
+mod migrate;
+
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -70,18 +72,13 @@ fn joins_existing_mesh(state: &State) -> bool {
 }
 
 fn has_received_documents(state: &State, data_dir: &Path) -> bool {
-    let membership = &state.membership;
-    if let Ok(fingerprint) = fs::read_to_string(data_dir.join(RECEIVED_FILE)) {
-        // The host may have kept its directory, and joined another mesh.
-        let store = membership.documents().load();
-        return fingerprint.is_empty() || fingerprint.parse().is_ok_and(|hash| store.has_fingerprint(hash));
-    }
+    let Ok(fingerprint) = fs::read_to_string(data_dir.join(RECEIVED_FILE)) else {
+        return !data_dir.join(AWAITING_FILE).exists() && migrate::has_unrecorded_arrival(state);
+    };
 
-    // Released versions do not record the arrival. They forget a member that leaves, but keep its certificate.
-    let identity = state.proxy.identity.load();
-    let has_met_members = membership.has_previous_members()
-        || membership.certificates().all().iter().any(|certificate| certificate.name != identity.spiffe().node());
-    has_met_members && !data_dir.join(AWAITING_FILE).exists()
+    // The host may have kept its directory, and joined another mesh.
+    let store = state.membership.documents().load();
+    fingerprint.is_empty() || fingerprint.parse().is_ok_and(|hash| store.has_fingerprint(hash))
 }
 
 fn record_arrival(data_dir: &Path, store: &Store) {

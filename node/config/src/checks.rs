@@ -184,7 +184,7 @@ fn check_ingresses(config: &Config, diagnostics: &Diagnostics<'_>) {
         for (route, prefix) in ingress.routes.iter().map(|route| &route.path).enumerate() {
             let path = prefix.to_string();
             let path = path.trim_end_matches('/');
-            // Only warnings, because released versions accept such paths.
+            // Only warnings, because an error would stop agents whose configuration 0.5.0 accepts.
             let (cause, hint) = if let Some(prefix) = prefix_of_pattern(path) {
                 let cause = format!("'{path}' is a pattern, and matches no request: a path is a prefix");
                 (cause, format!("write \"{prefix}\" for all paths below it"))

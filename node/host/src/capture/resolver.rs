@@ -1,6 +1,8 @@
 //! The resolver entry that sends queries for the mesh's domain to the agent: lines in `resolv.conf`, or settings of
 //! systemd-resolved. Lookups of single names test the result.
 
+mod migrate;
+
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -51,9 +53,9 @@ pub struct ResolverPaths {
     pub resolv_conf: PathBuf,
     /// `/run/systemd/resolve`; exists while systemd-resolved runs.
     pub resolved_runtime: PathBuf,
-    /// `/etc/systemd/resolved.conf.d`, used by older versions.
+    /// `/etc/systemd/resolved.conf.d`, where 0.1.0 left a file.
     pub resolved_drop_ins: PathBuf,
-    /// `/etc/dnssec-trust-anchors.d`, used by older versions.
+    /// `/etc/dnssec-trust-anchors.d`, where 0.1.0 left a file.
     pub trust_anchors: PathBuf,
     /// Configuration until the next reboot: `/run/systemd`.
     pub runtime: PathBuf,
@@ -146,7 +148,7 @@ impl ResolverPaths {
         let kind = self.kind()?;
         match kind {
             ResolverKind::SystemdResolved => {
-                // Older versions wrote our lines into a file that systemd-resolved generates.
+                // The host may have had another resolver at the previous installation.
                 self.remove_lines()?;
                 SystemdResolved(self).install(suffix, nameserver)?;
             }
@@ -205,7 +207,7 @@ impl ResolverPaths {
 /// Whether the capture of this host is installed. That stays true when somebody removes all rules, until an uninstallation.
 pub fn is_installed() -> bool {
     let paths = ResolverPaths::default();
-    // Older versions wrote no marker.
+    // The marker is optional, and an installation for systemd-resolved has none.
     paths.marker().exists() || paths.is_installed().unwrap_or(false)
 }
 
@@ -265,8 +267,7 @@ struct SystemdResolved<'a>(&'a ResolverPaths);
 impl SystemdResolved<'_> {
     /// Routes queries for names below `suffix` to `nameserver`, and checks that other names still resolve.
     fn install(&self, suffix: &str, nameserver: Ipv4Addr) -> Result<(), ResolverError> {
-        // Settings of older versions, which made the server responsible for all names.
-        if self.remove_drop_ins()? {
+        if migrate::remove_drop_ins(self.0)? {
             self.restart()?;
         }
 
@@ -295,7 +296,7 @@ impl SystemdResolved<'_> {
         Ok(())
     }
 
-    /// Removes everything that this and older versions created.
+    /// Removes everything that any release has created.
     fn uninstall(&self) -> Result<(), ResolverError> {
         if self.has_link() {
             self.run("ip", &["link", "delete", LINK])?;
@@ -304,12 +305,12 @@ impl SystemdResolved<'_> {
             let _not_running = self.run("networkctl", &["reload"]);
         }
         let fallback = remove(&self.fallback())?;
-        if self.remove_drop_ins()? || fallback { self.restart() } else { Ok(()) }
+        if migrate::remove_drop_ins(self.0)? || fallback { self.restart() } else { Ok(()) }
     }
 
     /// Whether our link or our drop-in file is present.
     fn is_installed(&self) -> bool {
-        self.has_link() || self.0.resolved_drop_ins.join("starling.conf").exists()
+        self.has_link() || migrate::has_drop_in(self.0)
     }
 
     fn has_link(&self) -> bool {
@@ -322,11 +323,6 @@ impl SystemdResolved<'_> {
 
     fn fallback(&self) -> PathBuf {
         self.0.runtime.join("resolved.conf.d/starling.conf")
-    }
-
-    fn remove_drop_ins(&self) -> Result<bool, ResolverError> {
-        let server = remove(&self.0.resolved_drop_ins.join("starling.conf"))?;
-        Ok(remove(&self.0.trust_anchors.join("starling.negative"))? || server)
     }
 
     fn restart(&self) -> Result<(), ResolverError> {
@@ -653,7 +649,7 @@ esac
     }
 
     #[test]
-    fn installation_of_an_older_version_is_replaced_and_removed() {
+    fn installation_of_0_1_is_replaced_and_removed() {
         let (root, paths) = host(Some("nameserver 127.0.0.53\n"), true);
         let drop_in = paths.resolved_drop_ins.join("starling.conf");
         let anchor = paths.trust_anchors.join("starling.negative");

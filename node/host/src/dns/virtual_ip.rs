@@ -1,6 +1,7 @@
 //! Virtual IPs: the addresses of services and instances, and the file that keeps them over restarts.
 
 mod instances;
+mod migrate;
 mod on_demand;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,8 +77,10 @@ impl VirtualIpTable {
 
     /// Loads the table from this file; blocking. A missing or damaged file, or one for another
     /// range, only costs the stability of addresses: the error is logged, and usable entries are kept.
-    pub fn open(range: VirtualIpRange, path: PathBuf) -> Self {
-        let vips = load(&path, range, MAX_SERVICES);
+    ///
+    /// `is_resolver`: the agent serves DNS on port 53, so that local programs may know the addresses in a file of 0.1.0.
+    pub fn open(range: VirtualIpRange, path: PathBuf, is_resolver: bool) -> Self {
+        let vips = load(&path, range, MAX_SERVICES, is_resolver);
         Self::with(range, Some(path), vips)
     }
 
@@ -135,19 +138,6 @@ impl VirtualIpTable {
         self.changed.notify_one();
     }
 
-    /// Marks all addresses as used if the table comes from a version that did not record this.
-    pub fn assume_uses(&self, now: SystemTime) {
-        let _turn = self.writing.lock();
-        if !self.vips.load().lacks_uses {
-            return;
-        }
-        let mut vips = Vips::clone(&self.vips.load());
-        vips.lacks_uses = false;
-        vips.of_service.values_mut().for_each(|vip| vip.used_at = Some(unix(now)));
-        self.vips.store(Arc::new(vips));
-        self.changed.notify_one();
-    }
-
     /// Names whose addresses local programs used within the last week.
     pub fn in_use(&self, now: SystemTime) -> BTreeSet<MeshName> {
         let now = unix(now);
@@ -180,7 +170,7 @@ impl VirtualIpTable {
 
     /// The service or instance at an address. It may no longer exist; the client then gets the mesh's error.
     pub fn name_of(&self, address: Ipv4Addr) -> Option<MeshName> {
-        self.vips.load().of_address.get(&address).cloned()
+        self.vips.load().by_address.get(&address).cloned()
     }
 
     /// The address that a name resolves to: for services that exist, or did within the last day.
@@ -304,9 +294,7 @@ pub struct TableChanges {
 struct Vips {
     of_service: BTreeMap<ServiceName, Vip>,
     of_instance: BTreeMap<MeshName, Vip>,
-    of_address: BTreeMap<Ipv4Addr, MeshName>,
-    /// Loaded from an older version, which did not record the use of addresses.
-    lacks_uses: bool,
+    by_address: BTreeMap<Ipv4Addr, MeshName>,
 }
 
 impl Vips {
@@ -332,7 +320,7 @@ impl Vips {
     }
 
     fn insert(&mut self, name: MeshName, vip: Vip) {
-        self.of_address.insert(vip.address, name.clone());
+        self.by_address.insert(vip.address, name.clone());
         if name.instance.is_some() {
             self.of_instance.insert(name, vip);
         } else {
@@ -373,7 +361,7 @@ impl Vips {
     fn place(&mut self, range: VirtualIpRange, max_services: usize, name: &ServiceName) -> Option<Ipv4Addr> {
         if self.of_service.len() >= max_services {
             self.evict_longest_missing()?;
-        } else if self.of_address.len() >= range.capacity() {
+        } else if self.by_address.len() >= range.capacity() {
             self.evict_longest_missing().or_else(|| self.evict_instance(|_| true))?;
         }
 
@@ -386,7 +374,7 @@ impl Vips {
         let size = range.size();
         let address = (0..size)
             .map(|step| range.address_at(start.wrapping_add(step) % size))
-            .find(|address| range.is_assignable(*address) && !self.of_address.contains_key(address))?;
+            .find(|address| range.is_assignable(*address) && !self.by_address.contains_key(address))?;
 
         self.insert(name, Vip { address, absent_since: None, used_at: None, looked_up_at: None });
         Some(address)
@@ -396,7 +384,7 @@ impl Vips {
         let missing = self.of_service.iter().filter_map(|(name, vip)| Some((vip.absent_since?, name)));
         let name = missing.min()?.1.clone();
         let vip = self.of_service.remove(&name)?;
-        self.of_address.remove(&vip.address);
+        self.by_address.remove(&vip.address);
         Some(())
     }
 }
@@ -441,17 +429,16 @@ fn unix(now: SystemTime) -> u64 {
 struct Stored {
     range: Ipv4Net,
     services: BTreeMap<ServiceName, Vip>,
-    /// Older versions ignore this field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     instances: BTreeMap<MeshName, Vip>,
-    /// Whether the file records the use of addresses. Older versions did not.
+    /// Whether the file records the use of addresses. False in stored data of 0.1.0.
     #[serde(default)]
     has_uses: bool,
 }
 
 /// Loads valid entries: at most `max_services` services, each with a unique address in the range.
-fn load(path: &Path, range: VirtualIpRange, max_services: usize) -> Vips {
-    let stored = match read(path) {
+fn load(path: &Path, range: VirtualIpRange, max_services: usize, is_resolver: bool) -> Vips {
+    let mut stored = match read(path) {
         Ok(Some(stored)) => stored,
         Ok(None) => return Vips::default(),
         Err(error) => {
@@ -460,19 +447,20 @@ fn load(path: &Path, range: VirtualIpRange, max_services: usize) -> Vips {
         }
     };
 
+    migrate::add_uses(&mut stored, is_resolver);
+
     let mut vips = Vips::default();
     let count = stored.services.len() + stored.instances.len();
-    vips.lacks_uses = !stored.has_uses;
 
     let services = stored.services.into_iter().take(max_services).map(|(service, vip)| (MeshName::from(service), vip));
     let instances = stored.instances.into_iter().filter(|(name, _)| name.instance.is_some());
     for (name, vip) in services.chain(instances.take(instances::budget(range))) {
-        if range.is_assignable(vip.address) && !vips.of_address.contains_key(&vip.address) {
+        if range.is_assignable(vip.address) && !vips.by_address.contains_key(&vip.address) {
             vips.insert(name, vip);
         }
     }
 
-    let unusable = count - vips.of_address.len();
+    let unusable = count - vips.by_address.len();
     if unusable > 0 {
         tracing::warn!(unusable, path = %path.display(), stored_range = %stored.range, %range, "some services get new addresses");
     }
@@ -585,11 +573,11 @@ pub(super) mod tests {
     #[test]
     fn addresses_survive_a_restart() {
         let (_directory, path) = file();
-        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone(), false);
         table.observe(&numbered(50), at(1));
         table.observe(&numbered(40), at(2));
         table.persist().unwrap();
-        let again = VirtualIpTable::open(VirtualIpRange::default(), path);
+        let again = VirtualIpTable::open(VirtualIpRange::default(), path, false);
         assert_eq!(again.entries(), table.entries());
         assert_eq!(again.resolve(&"s49".parse().unwrap(), at(2 + 86_400)), None);
         assert_eq!(again.resolve(&"s1".parse().unwrap(), at(2 + 86_400)), table.address_of(&"s1".parse().unwrap()));
@@ -599,19 +587,19 @@ pub(super) mod tests {
     fn damaged_or_foreign_file_is_ignored() {
         let (_directory, path) = file();
         fs::write(&path, b"{\"range\":").unwrap();
-        assert!(VirtualIpTable::open(VirtualIpRange::default(), path.clone()).is_empty());
-        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
+        assert!(VirtualIpTable::open(VirtualIpRange::default(), path.clone(), false).is_empty());
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone(), false);
         table.observe(&names(&["orders"]), at(1));
         table.persist().unwrap();
         let other = VirtualIpRange::try_new("127.90.0.0/24".parse().unwrap()).unwrap();
-        assert!(VirtualIpTable::open(other, path.clone()).is_empty());
+        assert!(VirtualIpTable::open(other, path.clone(), false).is_empty());
         fs::write(
         &path,
         br#"{"range":"127.77.0.0/16","services":{"a":{"address":"127.77.0.9"},"b":{"address":"127.77.0.9"},"c":{"address":"127.77.0.53"}}}"#,
     )
     .unwrap();
         assert_eq!(
-            VirtualIpTable::open(VirtualIpRange::default(), path).entries(),
+            VirtualIpTable::open(VirtualIpRange::default(), path, false).entries(),
             [("a".parse().unwrap(), "127.77.0.9".parse().unwrap())]
         );
     }
@@ -633,7 +621,7 @@ pub(super) mod tests {
     #[tokio::test(start_paused = true)]
     async fn change_is_persisted() {
         let (_directory, path) = file();
-        let table = Arc::new(VirtualIpTable::open(VirtualIpRange::default(), path.clone()));
+        let table = Arc::new(VirtualIpTable::open(VirtualIpRange::default(), path.clone(), false));
         let stop = CancellationToken::new();
         let keeper = tokio::spawn(Arc::clone(&table).keep_persisted(stop.clone()));
         table.observe(&names(&["orders"]), at(1));
@@ -648,7 +636,11 @@ pub(super) mod tests {
         table.observe(&names(&["orders", "late"]), at(2));
         stop.cancel();
         keeper.await.unwrap();
-        assert_eq!(VirtualIpTable::open(VirtualIpRange::default(), path).len(), 2, "a change just before the stop");
+        assert_eq!(
+            VirtualIpTable::open(VirtualIpRange::default(), path, false).len(),
+            2,
+            "a change just before the stop"
+        );
     }
 
     proptest! {
@@ -676,25 +668,14 @@ pub(super) mod tests {
     #[test]
     fn address_is_in_use_for_a_week_after_a_lookup() {
         let (_directory, path) = file();
-        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone(), false);
         let orders: MeshName = "orders".parse().unwrap();
         table.observe(&names(&["orders", "web"]), at(0));
         assert!(table.in_use(at(0)).is_empty());
         table.note_use(&orders, at(10));
         table.persist().unwrap();
-        let table = VirtualIpTable::open(VirtualIpRange::default(), path);
-        table.assume_uses(at(20));
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path, true);
         assert_eq!(table.in_use(at(20)), [orders].into());
         assert!(table.in_use(at(8 * 24 * 3600)).is_empty());
-    }
-
-    #[test]
-    fn addresses_of_an_older_version_count_as_used() {
-        let (_directory, path) = file();
-        std::fs::write(&path, r#"{"range":"127.77.0.0/16","services":{"orders":{"address":"127.77.3.4"}}}"#).unwrap();
-        let table = VirtualIpTable::open(VirtualIpRange::default(), path);
-        assert!(table.in_use(at(20)).is_empty());
-        table.assume_uses(at(20));
-        assert_eq!(table.in_use(at(20)).len(), 1);
     }
 }

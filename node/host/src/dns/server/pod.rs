@@ -45,7 +45,7 @@ impl DnsServer {
     }
 }
 
-/// Shares the port with the previous agent. A handover would not do: older agents take every DNS socket for UDP.
+/// Shares the port with the previous agent.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;

@@ -10,7 +10,7 @@ use starling_proto::{Endpoint, MeshName, ServiceName, Services};
 use super::{IN_USE, USE_INTERVAL, Vip, Vips, VirtualIpTable, unix};
 use crate::dns::VirtualIpRange;
 
-/// Keeps a full table within the file size that older versions read.
+/// Keeps a full table within [`MAX_FILE`](super::MAX_FILE).
 const MAX_INSTANCES: usize = 8192;
 
 /// Maximum number of instances with an address.
@@ -80,7 +80,7 @@ impl VirtualIpTable {
         let before = self.vips.load();
         let is_idle = |vip: &Vip| vip.absent_since.is_some() || now >= vip.last_use().saturating_add(IN_USE.as_secs());
         let is_full =
-            before.of_instance.len() >= budget(self.range) || before.of_address.len() >= self.range.capacity();
+            before.of_instance.len() >= budget(self.range) || before.by_address.len() >= self.range.capacity();
         match before.get(name) {
             Some(vip) if now.abs_diff(vip.last_use()) < USE_INTERVAL.as_secs() => return Some(vip.address),
             // No address is taken from an instance in use: a client that still has it would reach another instance.
@@ -129,7 +129,7 @@ impl Vips {
         let candidates = self.of_instance.values().filter(|vip| may_evict(vip));
         let address = candidates.min_by_key(|vip| (vip.absent_since.is_none(), vip.last_use()))?.address;
 
-        let name = self.of_address.remove(&address)?;
+        let name = self.by_address.remove(&address)?;
         self.of_instance.remove(&name);
         Some(())
     }
@@ -165,13 +165,13 @@ mod tests {
     #[test]
     fn address_survives_a_restart_and_a_day_of_absence() {
         let (_directory, path) = file();
-        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone());
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path.clone(), false);
         table.set_services(offered(&[("db", &[1, 1])]), at(0));
         assert!(table.names().is_empty());
         let address = look_up(&table, 1, 0).unwrap();
         table.persist().unwrap();
 
-        let table = VirtualIpTable::open(VirtualIpRange::default(), path);
+        let table = VirtualIpTable::open(VirtualIpRange::default(), path, false);
         table.set_services(offered(&[]), at(10));
         table.set_services(offered(&[]), at(20));
         assert_eq!(table.name_of(address).unwrap().to_string(), "n1.db.default");

@@ -33,12 +33,12 @@ impl VirtualIpTable {
         let _turn = self.writing.lock();
         let before = self.vips.load();
         let needs_room = !before.of_service.contains_key(service)
-            && (before.of_service.len() >= self.max_services || before.of_address.len() >= self.range.capacity());
+            && (before.of_service.len() >= self.max_services || before.by_address.len() >= self.range.capacity());
         let evicted = if needs_room { Some(before.longest_idle_service(seconds)?) } else { None };
 
         let mut vips = Vips::clone(&before);
         if let Some(vip) = evicted.and_then(|name| vips.of_service.remove(name)) {
-            vips.of_address.remove(&vip.address);
+            vips.by_address.remove(&vip.address);
         }
         if !vips.of_service.contains_key(service) {
             vips.assign(self.range, service.clone().into())?;
