@@ -8,6 +8,7 @@ mod drain;
 mod ending;
 mod hold_events;
 mod overlap;
+mod predecessor;
 mod probation;
 mod report;
 mod rollout;
@@ -124,7 +125,8 @@ impl NodeAgent {
         self.zone.as_deref()
     }
 
-    /// Waits until this node may be upgraded. Returns the ports that the previous agent may listen on.
+    /// Waits until this node may be upgraded, and fails if the upgrade would skip a release. Returns the ports that the
+    /// previous agent may listen on.
     pub(crate) async fn wait_for_turn(&self) -> anyhow::Result<BTreeSet<u16>> {
         rollout::wait_for_turn(&self.cluster, &self.node_name).await
     }
@@ -434,7 +436,7 @@ impl Running {
         for successor in std::mem::take(&mut self.successors) {
             self.set_paused(false);
             match successor.hand_over(self.pods.sockets(), parked.as_ref()) {
-                // A copy would keep the connections hanging if the successor is too old to resume them.
+                // A copy would keep the connections hanging if the successor cannot resume them.
                 Ok(()) => parked = None,
                 Err(error) => tracing::debug!(%error, "an agent no longer waits for the sockets"),
             }

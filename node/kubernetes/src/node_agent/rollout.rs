@@ -1,29 +1,22 @@
 //! A new agent inspects the other pods of its `DaemonSet` before it requests the handover.
 //!
-//! New agents take turns by themselves, because `maxSurge` does not count two kinds of nodes: those whose previous pod has
-//! been ready for less than `minReadySeconds`, and those whose previous pod is from an older chart. The latter becomes
-//! unready during its drain and is deleted, so there is no fallback to it.
-//!
-//! A node has a *fallback* if its previous agent outlasts the handover, and so can serve again if the new agent fails.
+//! New agents take turns by themselves, because `maxSurge` does not count the nodes whose previous pod has been ready for
+//! less than `minReadySeconds`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::predecessor;
 use crate::api::{self, Cluster, Mirror};
 
 const AGENTS: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/component=node";
 const REVISION_LABEL: &str = "controller-revision-hash";
-/// `failureThreshold` of a readiness probe that outlasts a handover.
-const MIN_FAILURE_THRESHOLD: u32 = 30;
-/// Time for which earlier agents must have been ready, if there is no fallback.
-const STABLE_TIME: Duration = Duration::from_secs(10);
-const MIN_MEMORY_MIB: u64 = 64;
 
-/// Waits until this node may be upgraded. Returns the ports that the previous agent may listen on.
+/// Waits until this node may be upgraded, and fails if the upgrade would skip a release. Returns the ports that the previous
+/// agent may listen on.
 pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow::Result<BTreeSet<u16>> {
     let mut pods = api::mirror::<AgentPod>(cluster.api(api::POD, Some(cluster.namespace())), "", AGENTS);
     pods.wait_for(|mirror| mirror.objects.is_some()).await?;
@@ -32,29 +25,19 @@ pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow:
     previous.sort_by(|a, b| a.order().cmp(&b.order()));
     let own = previous.pop().context("the API server lists no agent on this node")?;
 
-    let has_fallback = previous.iter().all(AgentPod::outlasts_handover);
-    if !has_fallback {
-        check_memory_limit()?;
+    let max_surge = max_surge(&cluster.node_agents().await.unwrap_or_default());
+    let unfinished = |pods: &Mirror<AgentPod>| unfinished_upgrade(pods, &own, max_surge);
+    let pod = unfinished(&pods.borrow());
+    if pod.is_some() {
+        tracing::info!(pod, "waiting for the upgrade of another node");
+        pods.wait_for(|pods| unfinished(pods).is_none()).await?;
     }
 
-    let is_first = !all(&pods.borrow()).any(|pod| pod.precedes(&own));
-    let stable_time = if has_fallback || is_first { Duration::ZERO } else { STABLE_TIME };
-    let max_surge = if has_fallback { max_surge(&cluster.node_agents().await.unwrap_or_default()) } else { 1 };
-    let unfinished = |pods: &Mirror<AgentPod>| unfinished_upgrade(pods, &own, has_fallback, max_surge);
-    loop {
-        let pod = unfinished(&pods.borrow());
-        if pod.is_some() {
-            tracing::info!(pod, "waiting for the upgrade of another node");
-            pods.wait_for(|pods| unfinished(pods).is_none()).await?;
-        }
-
-        match tokio::time::timeout(stable_time, pods.wait_for(|pods| unfinished(pods).is_some())).await {
-            Ok(changed) => {
-                changed?;
-            }
-            Err(_) => return Ok(previous.iter().flat_map(AgentPod::ports).collect()),
-        }
+    let admin_ports: BTreeSet<_> = previous.iter().filter_map(AgentPod::admin_port).collect();
+    for port in admin_ports {
+        predecessor::check_versions(port).await?;
     }
+    Ok(previous.iter().flat_map(AgentPod::ports).collect())
 }
 
 fn all(pods: &Mirror<AgentPod>) -> impl Iterator<Item = &AgentPod> {
@@ -73,24 +56,14 @@ fn max_surge(daemon_set: &Value) -> usize {
 
 /// If `max_surge` earlier pods of this rollout have not finished their upgrade, returns the name of one. A node that is
 /// off or broken does not count, because Kubernetes deletes its previous pod.
-fn unfinished_upgrade(pods: &Mirror<AgentPod>, own: &AgentPod, has_fallback: bool, max_surge: usize) -> Option<String> {
+fn unfinished_upgrade(pods: &Mirror<AgentPod>, own: &AgentPod, max_surge: usize) -> Option<String> {
     let outdated =
         all(pods).filter(|pod| pod.revision() != own.revision() && pod.metadata.deletion_timestamp.is_none());
     let outdated_nodes: BTreeSet<_> = outdated.map(|pod| &pod.spec.node_name).collect();
 
     let earlier = all(pods).filter(|pod| pod.precedes(own));
-    let mut unfinished =
-        earlier.filter(|pod| outdated_nodes.contains(&pod.spec.node_name) || (!has_fallback && pod.runs_unready()));
+    let mut unfinished = earlier.filter(|pod| outdated_nodes.contains(&pod.spec.node_name));
     unfinished.nth(max_surge - 1).map(|pod| pod.metadata.name.clone())
-}
-
-fn check_memory_limit() -> anyhow::Result<()> {
-    let mib = starling_host::memory::limit().unwrap_or(u64::MAX) >> 20;
-    ensure!(
-        mib >= MIN_MEMORY_MIB,
-        "the memory limit is {mib}Mi; set at least {MIN_MEMORY_MIB}Mi in nodeAgent.resources"
-    );
-    Ok(())
 }
 
 #[derive(Clone, Default, PartialEq, Deserialize)]
@@ -98,7 +71,6 @@ fn check_memory_limit() -> anyhow::Result<()> {
 struct AgentPod {
     metadata: Metadata,
     spec: Spec,
-    status: Status,
 }
 
 impl AgentPod {
@@ -116,14 +88,9 @@ impl AgentPod {
             && self.order() < other.order()
     }
 
-    /// Unlike the pod's condition, the status of a container stays if its node fails.
-    fn runs_unready(&self) -> bool {
-        self.status.phase == "Running" && self.status.container_statuses.iter().any(|container| !container.ready)
-    }
-
-    fn outlasts_handover(&self) -> bool {
+    fn admin_port(&self) -> Option<u16> {
         let mut containers = self.spec.containers.iter();
-        containers.any(|container| container.readiness_probe.failure_threshold >= MIN_FAILURE_THRESHOLD)
+        containers.find_map(|container| container.readiness_probe["httpGet"]["port"].as_u64()?.try_into().ok())
     }
 
     /// The ports that the agent may listen on: all numbers in its settings, because another version may name the settings
@@ -164,7 +131,7 @@ struct Spec {
 struct Container {
     args: Vec<String>,
     env: Vec<Variable>,
-    readiness_probe: Probe,
+    readiness_probe: Value,
 }
 
 #[derive(Clone, Default, PartialEq, Deserialize)]
@@ -174,54 +141,31 @@ struct Variable {
     value: String,
 }
 
-#[derive(Clone, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Probe {
-    failure_threshold: u32,
-}
-
-#[derive(Clone, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Status {
-    phase: String,
-    container_statuses: Vec<ContainerStatus>,
-}
-
-#[derive(Clone, PartialEq, Deserialize)]
-struct ContainerStatus {
-    ready: bool,
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
 
-    fn pod(name: &str, revision: &str, phase: &str, is_ready: bool) -> AgentPod {
+    fn pod(name: &str, revision: &str) -> AgentPod {
         let metadata = json!({"name": name, "labels": {REVISION_LABEL: revision}});
-        let status = json!({"phase": phase, "containerStatuses": [{"ready": is_ready}]});
-        serde_json::from_value(json!({"metadata": metadata, "spec": {"nodeName": "node1"}, "status": status})).unwrap()
+        serde_json::from_value(json!({"metadata": metadata, "spec": {"nodeName": "node1"}})).unwrap()
     }
 
-    fn must_wait(others: &[&AgentPod], has_fallback: bool) -> bool {
-        must_wait_with_surge(others, has_fallback, 1)
-    }
-
-    fn must_wait_with_surge(others: &[&AgentPod], has_fallback: bool, max_surge: usize) -> bool {
+    fn must_wait(others: &[&AgentPod], max_surge: usize) -> bool {
         let objects = others.iter().map(|&pod| ((String::new(), pod.metadata.name.clone()), pod.clone())).collect();
         let pods = Mirror { objects: Some(objects), error: None, revision: 0 };
-        unfinished_upgrade(&pods, &pod("m", "new", "Running", false), has_fallback, max_surge).is_some()
+        unfinished_upgrade(&pods, &pod("m", "new"), max_surge).is_some()
     }
 
     #[test]
     fn agent_waits_while_an_earlier_node_has_both_pods() {
-        let old = pod("a", "old", "Running", true);
-        let earlier = pod("b", "new", "Running", true);
+        let old = pod("a", "old");
+        let earlier = pod("b", "new");
 
-        assert!(must_wait(&[&old, &earlier], true));
-        assert!(!must_wait(&[&earlier], true));
-        assert!(!must_wait(&[&old, &pod("z", "new", "Running", false)], true));
+        assert!(must_wait(&[&old, &earlier], 1));
+        assert!(!must_wait(&[&earlier], 1));
+        assert!(!must_wait(&[&old, &pod("z", "new")], 1));
     }
 
     #[test]
@@ -232,19 +176,18 @@ mod tests {
         };
         assert_eq!([json!(3), json!("2%"), json!(0), json!(null)].map(surge), [3, 21, 1, 1]);
 
-        let old = pod("a", "old", "Running", true);
-        let earlier = ["b", "c"].map(|name| pod(name, "new", "Running", true));
-        assert!(must_wait_with_surge(&[&old, &earlier[0], &earlier[1]], true, 2));
-        assert!(!must_wait_with_surge(&[&old, &earlier[0], &earlier[1]], true, 3));
+        let old = pod("a", "old");
+        let earlier = ["b", "c"].map(|name| pod(name, "new"));
+        assert!(must_wait(&[&old, &earlier[0], &earlier[1]], 2));
+        assert!(!must_wait(&[&old, &earlier[0], &earlier[1]], 3));
     }
 
     #[test]
-    fn agent_without_a_fallback_also_waits_for_a_failed_one_but_not_for_a_node_that_is_off() {
-        let failed = pod("b", "new", "Running", false);
+    fn admin_port_is_that_of_the_readiness_probe() {
+        let containers = json!([{}, {"readinessProbe": {"httpGet": {"host": "127.0.0.1", "port": 4191}}}]);
+        let pod: AgentPod = serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap();
 
-        assert!(must_wait(&[&failed], false));
-        assert!(!must_wait(&[&failed], true));
-        assert!(!must_wait(&[&pod("b", "new", "Pending", false)], false));
+        assert_eq!(pod.admin_port(), Some(4191));
     }
 
     #[test]
