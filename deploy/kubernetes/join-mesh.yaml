@@ -235,7 +235,7 @@ metadata:
     app.kubernetes.io/component: safeguards
     app.kubernetes.io/version: "0.5.0"
 data:
-  purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies, and version 0.4.0 keeps older databases pooled. Do not recreate it.
+  purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies. Do not recreate it.
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -3,6 +3,7 @@
 //! This runs beside the agent's main loop, because the work grows with the whole cluster.
 
 mod affinities;
+mod migrate;
 mod offered;
 mod resolver;
 pub(crate) mod slices;
@@ -113,8 +114,7 @@ impl Addresses {
         };
         let (table_file, stored) = AddressTable::open(state_dir, workloads.damaged_files());
         let affinities_file = affinities::restore(workloads.affinities(), state_dir, workloads.damaged_files());
-        // The table of version 0.4.0 or older lacks the cluster.
-        let stored = stored.zip(cluster).map(|(table, cluster)| AddressTable { cluster, ..table });
+        let stored = stored.zip(cluster).map(|(table, cluster)| migrate::complete(table, cluster));
         updater.update(stored.map(Arc::new)).await;
 
         let table = updater.table.subscribe();

@@ -1,5 +1,5 @@
 //! The settings whose default depends on the chart that an installation began with. A template cannot know that under
-//! `helm template`, so each has a `ConfigMap` that older charts lack.
+//! `helm template`, so each has a `ConfigMap` that the charts before that setting lack.
 //!
 //! Such a `ConfigMap` is called a *marker*. If it is as old as the installation, the installation began with that feature.
 
@@ -12,7 +12,7 @@ use crate::network_policy::NetworkPolicyMode;
 
 pub(crate) const CAPTURE_MARKER: &str = "starling-capture-addresses";
 pub(crate) const NETWORK_POLICY_MARKER: &str = "starling-network-policies";
-/// The first chart that gives sidecars their network policies. Node agents of version 0.4.0 read this marker too.
+/// The first chart that gives sidecars their network policies.
 pub(crate) const SAFEGUARDS_MARKER: &str = "starling-safeguards";
 /// Allows for tools that create objects in parallel, in seconds.
 const MAX_MARKER_DELAY: i64 = 10;

@@ -46,8 +46,8 @@ pub enum NetworkPolicyMode {
 }
 
 impl NetworkPolicyMode {
-    // An upgraded installation only audits, because enforcing its policies could deny all calls through the mesh.
-    /// The guide of older versions recommends a policy that denies all ingress to meshed pods.
+    /// An upgraded installation only audits, because enforcing its policies could deny all calls through the mesh.
+    /// The guide of 0.2b recommends a policy that denies all ingress to meshed pods.
     pub(crate) const fn by_default(is_new_installation: bool) -> Self {
         if is_new_installation { Self::Enforce } else { Self::Audit }
     }
@@ -85,7 +85,7 @@ impl PodFilter for RefuseAll {
 }
 
 impl NetworkPolicies {
-    /// Without a `mode`, that of the previous agent holds. Older agents enforced nothing.
+    /// Without a `mode`, that of the previous agent holds. Stored data of 0.2c or earlier has none, and gets `Audit`.
     pub(crate) fn load(
         dir: &Path,
         mode: Option<NetworkPolicyMode>,
@@ -96,7 +96,7 @@ impl NetworkPolicies {
         let are_lost = matches!(stored, Stored::Damaged(_));
         let saved = match stored {
             Stored::Found(saved) => saved,
-            // After damage, the agent has waited for the API server. So `mode` is missing only with an older chart.
+            // After damage, the agent has waited for the API server. So `mode` is missing only without the marker.
             Stored::Missing | Stored::Damaged(_) => SavedPolicies { mode: NetworkPolicyMode::Audit, rules: None },
         };
 

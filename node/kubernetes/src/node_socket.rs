@@ -26,7 +26,7 @@ const SOCKET: &str = "agent.sock";
 const MAX_REQUEST: u64 = 16 << 10;
 /// Size of the message that carries the sockets of one pod: the name of its network namespace, padded with zeros.
 const HANDOVER_MESSAGE: usize = 256;
-/// Takes the place of that name for the parked connections. An older agent finds no such namespace, and closes them.
+/// Takes the place of that name for the parked connections.
 const PARKED: &str = "/parked";
 /// Takes the place of that name for the lock of the active agent.
 const LOCK: &str = "/lock";
@@ -42,7 +42,7 @@ pub(crate) enum Request {
     Add { uid: String, namespace: String, sandbox: Sandbox },
     /// The network namespace with this name is being removed.
     Delete { netns: String },
-    /// The agent drains, and then sends the sockets of all pods. Older agents send them first.
+    /// The agent drains, and then sends the sockets of all pods.
     Handover,
     /// The agent sends its lock and the sockets of all pods at once, and serves until the client has taken over. An agent
     /// that drains already treats it as `Handover`.

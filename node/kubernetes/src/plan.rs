@@ -2,9 +2,9 @@
 //! so that it can start without the API server, and so that the CNI plugin knows which pods must wait for it.
 
 mod listings;
+mod migrate;
 mod pod_ips;
 mod protection;
-mod released;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, St
 use starling_proto::{ClusterId, MeshName, Port, ServiceName};
 
 pub(crate) use self::listings::{CustomSlices, ReplacedExports};
-pub(crate) use self::released::MissingFacts;
+pub(crate) use self::migrate::MissingFacts;
 use crate::api::{Objects, in_namespace};
 use crate::objects::{
     DefaultPorts, INJECT, Listings, Namespace, NamespaceServices, Offer, Offers, Pod, SIDECAR, Service, cluster_id,
@@ -57,7 +57,7 @@ pub(crate) struct Workload {
     pub(crate) name: String,
     /// Identifies the workload's cluster; 0 if that is unknown.
     pub(crate) cluster: u64,
-    /// The pod has a volume claim. `None` in a plan of version 0.4.0 or older.
+    /// The pod has a volume claim. `None` in a stored plan of 0.4.0 or earlier, so read it with [`Self::has_storage_for`].
     pub(crate) has_storage: Option<bool>,
     /// The workload is an exported Service without a selector, which every node offers.
     pub(crate) is_cluster_ip: bool,
@@ -251,7 +251,6 @@ impl Workload {
             }
             Ok(mut offers) => {
                 offers.check_second_names(&metadata.namespace, sources.namespaces);
-                offers.mark_data(pod.has_volume_claim());
                 workload.offers = offers.services;
                 workload.warnings = offers.warnings;
             }
@@ -358,12 +357,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stored_plan_is_compatible_with_released_agents() {
+    async fn plan_of_0_2b_opens_and_its_fields_are_still_written() {
         let dir = tempfile::tempdir().unwrap();
         let offer = json!({"name": "db", "port": 5432, "target": 5432, "protocol": "tcp", "ignores_readiness": false});
-        let released =
+        let stored =
             json!({"workloads": {"db-0": {"namespace": "old", "name": "db-0", "number": 7, "offers": [offer]}}});
-        std::fs::write(dir.path().join(FILE), released.to_string()).unwrap();
+        std::fs::write(dir.path().join(FILE), stored.to_string()).unwrap();
 
         let (mut file, loaded) = Plan::open(dir.path(), &DamagedFiles::default());
         let plan = updated(&loaded, &[pod("old", "db-0", &json!({"app": "db"}))]);
@@ -375,7 +374,6 @@ mod tests {
         for (key, value) in offer.as_object().unwrap() {
             assert_eq!(json!(plan)["workloads"]["db-0"]["offers"][0][key], *value, "a rollback needs {key}");
         }
-        assert_eq!(json!(plan)["workloads"]["db-0"]["offers"][0]["origin"]["has_own_data"], true);
     }
 
     #[test]

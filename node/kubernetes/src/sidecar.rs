@@ -25,7 +25,7 @@ const CONTAINER: &str = "starling";
 const CAPTURE_CONTAINER: &str = "starling-capture";
 const TOKEN_VOLUME: &str = "starling-token";
 const DATA_VOLUME: &str = "starling-data";
-/// A volume of sidecars up to version 0.3.0.
+/// A volume in manifests that 0.3.0 or earlier has injected.
 const IDENTITY_VOLUME: &str = "starling-identity";
 /// The Cluster Autoscaler keeps the node of a pod with an `emptyDir` on disk, unless this annotation lists the volume.
 const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";

@@ -14,4 +14,4 @@ apiVersion: v1
 kind: ConfigMap
 {{ include "starling.metadata" (list . "safeguards" true) }}
 data:
-  purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies, and version 0.4.0 keeps older databases pooled. Do not recreate it.
+  purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies. Do not recreate it.

@@ -53,14 +53,6 @@ impl PodSession {
         let mut text = String::new();
         tokio::time::timeout(STDERR_TIMEOUT, stderr.read_to_string(&mut text)).await.ok()?.ok()?;
 
-        if text.contains("unrecognized subcommand") {
-            let message = format!("the agent in {} is too old for access with a kubeconfig", self.agent);
-            return Some(
-                TunnelErrorKind::Failed
-                    .error(message, "upgrade it; until then, run `starling` there with `kubectl exec`"),
-            );
-        }
-
         if text.is_empty() {
             // The runtime could not start the relay.
             text = self.process.take_status()?.await?.message?;

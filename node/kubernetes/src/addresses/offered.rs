@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use starling_proto::{Endpoint, POD_LABEL, POD_SUFFIX, Protocol, Services};
+use starling_proto::{Endpoint, POD_LABEL, Protocol, Services};
 
 use super::slices::Backend;
 use super::table::TablePort;
@@ -11,12 +11,10 @@ use crate::objects::ROUTE_BACKEND_LABEL;
 
 /// How a catalog record identifies its pod.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PodKey<'m> {
+enum PodKey<'m> {
     Target(SocketAddr),
-    /// An older node agent publishes no target, and another one may reach the pod over IPv6.
+    /// The node agent reaches the pod over IPv6.
     Name(&'m str),
-    /// The address of an older sidecar.
-    Member(IpAddr),
 }
 
 /// The catalog's endpoints for one port of a Service.
@@ -34,30 +32,27 @@ pub(super) struct Offered<'m> {
 
 impl<'m> Offered<'m> {
     pub(super) fn new(services: &'m Services, port: &TablePort, number: u16) -> Self {
-        let instances_of =
-            |name| services.get(name).into_iter().flat_map(|all| all.iter()).filter(|instance| is_meshed(instance));
-        let exists = instances_of(&port.service).next().is_some();
+        let instances = services.get(&port.service).map_or(&[][..], |all| &all[..]);
+        let exists = instances.iter().any(is_meshed);
         let mut offered =
             Self { pool: Vec::new(), by_pod: BTreeMap::new(), sidecars: Vec::new(), has_healthy: false, exists };
 
-        let aliases = port.alias.iter().flat_map(instances_of);
-        let own = instances_of(&port.service).flat_map(Endpoint::all_ports);
-        for endpoint in aliases.filter(|alias| alias.target.is_none()).chain(own) {
+        for endpoint in instances.iter().filter(|instance| is_meshed(instance)).flat_map(Endpoint::all_ports) {
             if endpoint.protocol != Protocol::Udp {
-                offered.add(endpoint, port, number);
+                offered.add(endpoint, number);
             }
         }
         offered
     }
 
-    fn add(&mut self, endpoint: &'m Endpoint, port: &TablePort, number: u16) {
+    fn add(&mut self, endpoint: &'m Endpoint, number: u16) {
         self.has_healthy |= endpoint.is_healthy() && !endpoint.is_held_for_tcp();
         let is_sidecar = endpoint.target.is_some_and(|target| target.ip().is_loopback());
         if is_sidecar && endpoint.takes_calls() {
             self.sidecars.extend(endpoint.pod_address().map(|pod| pod.ip()).filter(IpAddr::is_ipv4));
         }
 
-        if endpoint.port == number && endpoint.key.service == port.service {
+        if endpoint.port == number {
             self.pool.push(endpoint);
         }
 
@@ -80,8 +75,7 @@ impl<'m> Offered<'m> {
     }
 
     pub(super) fn find(&self, backend: &'m Backend) -> Option<&'m Endpoint> {
-        let address = SocketAddr::from(backend.address);
-        let keys = [PodKey::Target(address), PodKey::Name(&backend.pod), PodKey::Member(address.ip())];
+        let keys = [PodKey::Target(backend.address.into()), PodKey::Name(&backend.pod)];
         keys.iter().find_map(|key| self.by_pod.get(key).copied())
     }
 }
@@ -91,14 +85,9 @@ pub(super) fn is_meshed(instance: &Endpoint) -> bool {
     !instance.labels.contains_key(ROUTE_BACKEND_LABEL)
 }
 
-pub(super) fn pod_key(endpoint: &Endpoint) -> Option<PodKey<'_>> {
-    if !endpoint.spiffe.node().ends_with(POD_SUFFIX) {
-        return None;
+fn pod_key(endpoint: &Endpoint) -> Option<PodKey<'_>> {
+    match endpoint.pod_address()? {
+        target @ SocketAddr::V4(_) => Some(PodKey::Target(target)),
+        SocketAddr::V6(_) => endpoint.labels.get(POD_LABEL).map(PodKey::Name),
     }
-
-    Some(match (endpoint.pod_address(), endpoint.labels.get(POD_LABEL)) {
-        (Some(target @ SocketAddr::V4(_)), _) => PodKey::Target(target),
-        (_, Some(name)) => PodKey::Name(name),
-        (_, None) => PodKey::Member(endpoint.address.ip()),
-    })
 }

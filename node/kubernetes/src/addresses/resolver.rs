@@ -19,7 +19,7 @@ use super::table::{AddressTable, TablePort};
 
 /// Time for gossip to announce a new endpoint, before that counts as outside the mesh.
 pub(super) const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The default of Kubernetes, for a table of an older agent.
+/// The default of Kubernetes.
 const AFFINITY_TIMEOUT: Duration = Duration::from_hours(3);
 
 #[derive(Default)]

@@ -32,15 +32,13 @@ pub(super) struct AddressTable {
 #[allow(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct TablePort {
     pub(super) service: ServiceName,
-    /// `NAME-PORTNAME`, the only name under which older agents offer a further port.
-    pub(super) alias: Option<ServiceName>,
     /// The mesh name that the Service imports.
     pub(super) import: Option<MeshName>,
     /// This is the first port of the Service.
     pub(super) is_first: bool,
     pub(super) has_selector: bool,
     pub(super) has_affinity: bool,
-    /// Timeout of the affinity.
+    /// Timeout of the affinity; `None` for the default of Kubernetes.
     #[serde(default)]
     pub(super) affinity_seconds: Option<u64>,
     /// `internalTrafficPolicy: Local`.
@@ -53,9 +51,6 @@ pub(super) struct TablePort {
     /// The Service is annotated to have the same data as the instances elsewhere.
     #[serde(default)]
     pub(super) is_replicated: bool,
-    /// Only version 0.4.0 reads this, after a rollback.
-    #[serde(default)]
-    pub(super) is_new_database: bool,
     pub(super) backends: Vec<Backend>,
 }
 
@@ -112,7 +107,6 @@ impl AddressTable {
         for port in spec.ports.iter().filter(|port| port.protocol == "TCP" && port.port != DNS_PORT) {
             let entry = TablePort {
                 service: name.clone(),
-                alias: ServiceName::try_new(&metadata.namespace, &format!("{}-{}", metadata.name, port.name)).ok(),
                 import: service.import(sources.suffix),
                 is_first: spec.ports.first() == Some(port),
                 has_selector: !spec.selector.is_empty(),
@@ -122,7 +116,6 @@ impl AddressTable {
                 prefers_node: matches!(locality, Locality::ForNode(_)),
                 is_labelled: matches!(mode, Some("enabled" | "sidecar")),
                 is_replicated: metadata.is_replicated(),
-                is_new_database: service.is_new_database(),
                 backends: backends(slices, &port.name, locality),
             };
             self.ports.insert(SocketAddrV4::new(ip, port.port), entry);

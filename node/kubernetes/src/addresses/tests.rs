@@ -208,19 +208,15 @@ fn endpoint_stays_meshed_until_its_agent_is_back_without_it() {
 }
 
 #[test]
-fn pods_of_sidecars_and_released_agents_are_meshed() {
-    let released_sidecar = Endpoint { address: (*address(1).ip(), 7947).into(), target: None, ..meshed(1) };
-    let sidecar = Endpoint { target: Some((Ipv4Addr::LOCALHOST, 8080).into()), ..released_sidecar.clone() };
-    let released =
-        |name| Endpoint { target: None, labels: [(POD_LABEL, "pod1")].into_iter().collect(), ..offered_as(name, 1) };
+fn pods_of_sidecars_and_pods_reached_over_ipv6_are_meshed() {
+    let loopback = Some((Ipv4Addr::LOCALHOST, 8080).into());
+    let sidecar = Endpoint { address: (*address(1).ip(), 7947).into(), target: loopback, ..meshed(1) };
+    let labels = [(POD_LABEL, "pod1")].into_iter().collect();
+    let over_ipv6 = Endpoint { target: "[fd00::1]:8080".parse().ok(), labels, ..meshed(1) };
 
-    for (offered, expected) in [
-        (sidecar, orders()),
-        (released_sidecar, orders()),
-        (released("orders.shop"), orders()),
-        (released("orders-http.shop"), service("orders-http.shop")),
-        (offered_as("account.shop", 1), Upstream::Pod(address(1))),
-    ] {
+    for (offered, expected) in
+        [(sidecar, orders()), (over_ipv6, orders()), (offered_as("account.shop", 1), Upstream::Pod(address(1)))]
+    {
         assert_eq!(Fixture::new(&[1], &[offered]).upstreams(), Some(vec![expected]));
     }
 }

@@ -13,12 +13,7 @@ const SELECTOR: &str = "app.kubernetes.io/name=starling";
 /// Fails if a pod of the chart belongs to a joined mesh whose fingerprint is not in `leave`.
 pub(super) async fn ensure_none(cluster: &Cluster, leave: &[String]) -> anyhow::Result<()> {
     let pods = cluster.api(POD, Some(cluster.namespace()));
-    let pods = match pods.list(&ListParams::default().labels(SELECTOR)).await {
-        Ok(pods) => pods,
-        // Charts up to 0.4.0 do not grant this right.
-        Err(kube::Error::Api(status)) if status.code == 403 => return Ok(()),
-        Err(error) => return Err(error.into()),
-    };
+    let pods = pods.list(&ListParams::default().labels(SELECTOR)).await?;
 
     for pod in pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
         if let Some(fingerprint) = joined_mesh(&pod.data)

@@ -49,7 +49,7 @@ impl Member {
         let report = self.client.signed_documents().await?;
 
         let live = members.iter().filter(|member| member.state.is_up()).count();
-        let peers = live.saturating_sub(1 + report.unsupported.len());
+        let peers = live.saturating_sub(1);
         ensure!(peers > 0, "the controller reaches no other member of the mesh");
         ensure!(report.behind.len() * 2 <= peers, "the controller is exchanging documents with the other members");
 
@@ -59,7 +59,7 @@ impl Member {
         };
         self.verified = Some((report.signed, Arc::clone(&store)));
 
-        let late = [report.behind, report.unreachable, report.unsupported].into_iter().flatten().collect();
+        let late = [report.behind, report.unreachable].into_iter().flatten().collect();
         Ok(Snapshot { store, late })
     }
 

@@ -212,7 +212,7 @@ impl Reconciler {
     async fn publish(&mut self, client: &Client, store: &Store, signed: &[Document]) -> anyhow::Result<()> {
         let after = merge_checked(store, signed)?;
         let report = starling_apply::send(client, starling_documents::to_text(signed)).await?;
-        let late: BTreeSet<_> = [report.behind, report.unreachable, report.unsupported].into_iter().flatten().collect();
+        let late: BTreeSet<_> = [report.behind, report.unreachable].into_iter().flatten().collect();
 
         for document in signed {
             let name = document.name();

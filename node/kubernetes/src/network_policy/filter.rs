@@ -50,7 +50,7 @@ struct Caller {
 
 struct Server {
     pod: Arc<SelectablePod>,
-    /// Older installations sent this pod no calls through the mesh, so audit mode must not open it.
+    /// Only routes send this pod calls through the mesh, so audit mode must not open it.
     is_route_backend: bool,
 }
 

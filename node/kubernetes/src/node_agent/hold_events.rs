@@ -98,7 +98,7 @@ async fn write(cluster: Cluster, node_name: String, subject: Subject, message: S
     let events = cluster.api(api::EVENT, Some(service.namespace()));
     match tokio::time::timeout(API_TIMEOUT, events.create(&PostParams::default(), &event)).await {
         Ok(Ok(_)) => None,
-        // The manifests of older versions lack the right.
+        // A missing right does not pass by itself.
         Ok(Err(kube::Error::Api(status))) if status.code == 403 => {
             tracing::warn!(%service, cause = %status.message, "cannot write the event about a hold");
             None

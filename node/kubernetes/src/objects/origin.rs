@@ -2,7 +2,7 @@
 //! second name from `also-serves` (decision 97).
 
 use serde::{Deserialize, Serialize};
-use starling_proto::{Protocol, REPLICATED_LABEL, ServiceName};
+use starling_proto::{REPLICATED_LABEL, ServiceName};
 
 use super::{EXPORT, Metadata, Namespace, Offer, Offers, Pod, Service};
 use crate::api::Objects;
@@ -16,7 +16,8 @@ const SERVED_FROM: &str = "starling.mesh/served-from";
 #[serde(default)]
 pub(crate) struct OfferOrigin {
     pub(crate) is_replicated: bool,
-    /// The result of [`Offer::may_have_data`]. After a rollback, version 0.4.0 ends the hold of an offer without it.
+    /// Set only in a stored plan of 0.4.0, and read only by its migration.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_own_data: bool,
     pub(crate) also_serves: Option<ServiceName>,
 }
@@ -42,22 +43,12 @@ impl Service {
         let annotations = [self.has_second_name().then_some(ALSO_SERVES), self.is_exported().then_some(EXPORT)];
         annotations.into_iter().flatten().collect()
     }
-
-    /// Whether version 0.4.0 must keep the calls of this Service in the cluster, even before it has a pod.
-    pub(crate) fn is_new_database(&self) -> bool {
-        self.may_have_data() && self.ports().any(|port| port.mesh_protocol() == Protocol::Tcp)
-    }
 }
 
 impl Offer {
     /// Whether a first-seen home applies to the offer.
     pub(crate) fn may_be_database(&self) -> bool {
         [&self.default_port].into_iter().chain(&self.further_ports).any(|port| port.protocol.may_be_opaque())
-    }
-
-    /// Whether nodes of version 0.4.0 must tell the offer's data from that of other clusters.
-    pub(crate) fn may_have_data(&self, has_storage: bool) -> bool {
-        self.default_port.protocol == Protocol::Tcp || (has_storage && self.may_be_database())
     }
 
     /// The offer's names in the mesh, if its pod is in this namespace.
@@ -80,13 +71,6 @@ impl Offers {
             is_replicated: of_service.into_iter().chain(pod.map(|pod| &pod.metadata)).any(Metadata::is_replicated),
             has_own_data: false,
             also_serves,
-        }
-    }
-
-    /// Sets [`OfferOrigin::has_own_data`].
-    pub(crate) fn mark_data(&mut self, has_storage: bool) {
-        for offer in &mut self.services {
-            offer.origin.has_own_data = offer.may_have_data(has_storage);
         }
     }
 
@@ -144,31 +128,14 @@ mod tests {
     }
 
     #[test]
-    fn tcp_port_or_storage_marks_an_offer_whatever_its_port_number() {
-        for (port, has_storage, expected) in [
-            (json!({"name": "tcp", "port": 7000}), false, true),
-            (json!({"name": "client", "port": 2181}), true, true),
-            (json!({"port": 27017}), false, false),
-            (json!({"name": "http", "port": 8080}), true, false),
-        ] {
-            let mut offers = offers(&port, &Value::Null);
-            offers.mark_data(has_storage);
-
-            assert_eq!(offers.services[0].origin.has_own_data, expected, "{port} {has_storage}");
-        }
-    }
-
-    #[test]
-    fn only_an_unreplicated_service_with_a_selector_and_a_tcp_port_is_a_new_database() {
-        let tcp = json!({"name": "tcp", "port": 7000});
-        let mut database = service(&tcp, &Value::Null);
-        assert!(database.is_new_database());
-
-        assert!(!service(&tcp, &json!({REPLICATED_LABEL: "true"})).is_new_database());
-        assert!(!service(&json!({"port": 27017}), &Value::Null).is_new_database());
+    fn only_an_unreplicated_service_with_a_selector_may_have_data() {
+        let port = json!({"port": 27017});
+        let mut database = service(&port, &Value::Null);
+        assert!(database.may_have_data());
+        assert!(!service(&port, &json!({REPLICATED_LABEL: "true"})).may_have_data());
 
         database.spec.selector.clear();
-        assert!(!database.is_new_database());
+        assert!(!database.may_have_data());
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: 
     Instance {
         number: Some(pod.number),
         labels: labels(&service, pod, offer),
-        has_storage: has_storage(pod, offer),
+        has_storage: pod.has_storage_for(offer),
         cluster: pod.cluster_id(),
         readiness: if pod.ip == Some(ip) { readiness(pod, offer) } else { Readiness::NotReady },
         further_ports: offer.further_ports.iter().map(port).collect(),
@@ -48,11 +48,6 @@ fn readiness(pod: &Workload, offer: &Offer) -> Readiness {
 
 pub(crate) fn instance_name(pod: &Workload, node_name: &str) -> InstanceName {
     InstanceName::from_lossy(if pod.is_cluster_ip { node_name } else { &pod.name })
-}
-
-/// If the storage is unknown, the guess of version 0.4.0 counts, so that none of its holds ends.
-fn has_storage(pod: &Workload, offer: &Offer) -> bool {
-    pod.has_storage.unwrap_or(offer.origin.has_own_data)
 }
 
 /// `None` unless the pod is served at all its ports. `sandbox_ips`: the addresses of its network namespace.
@@ -95,10 +90,9 @@ fn protecting_services(pod: &Workload) -> impl Iterator<Item = (ServiceName, &Of
     pod.protecting_offers().flat_map(|offer| offer.services(&pod.namespace).map(move |service| (service, offer)))
 }
 
-/// The value of [`DATA_LABEL`]. It is the only source of a second name's place, and 0.4.0 knows no other for the cluster.
+/// The value of [`DATA_LABEL`]. Only a second name needs it, because nothing else tells its place.
 fn data_set(service: &ServiceName, pod: &Workload, offer: &Offer) -> Option<DataSet> {
-    let is_second_name = offer.origin.also_serves.as_ref() == Some(service);
-    if !is_second_name && !offer.may_have_data(has_storage(pod, offer)) {
+    if offer.origin.also_serves.as_ref() != Some(service) {
         return None;
     }
 
@@ -275,21 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pod_that_may_have_data_gets_the_label_but_all_know_their_cluster() {
-        for (protocol, has_storage, expected) in [
-            (Protocol::Tcp, false, Some("pods-3fa1")),
-            (Protocol::Detect, true, Some("pods-3fa1")),
-            (Protocol::Detect, false, None),
-            (Protocol::Http, true, None),
-        ] {
-            let mut pod = Workload { cluster: 0x3fa1 << 32, has_storage: Some(has_storage), ..db() };
-            pod.offers[0].default_port.protocol = protocol;
-            pod.offers[0].further_ports.clear();
+    fn instance_has_the_storage_and_the_cluster_of_its_pod() {
+        for has_storage in [false, true] {
+            let pod = Workload { cluster: 0x3fa1 << 32, has_storage: Some(has_storage), ..db() };
             let instance = first_instance(&pod);
 
-            assert_eq!(instance.labels.get(DATA_LABEL).map(String::as_str), expected, "{protocol} {has_storage}");
             assert_eq!((instance.has_storage, instance.cluster), (has_storage, Some(ClusterId(0x3fa1))));
         }
+        assert_eq!(first_instance(&db()).cluster, None);
     }
 
     #[test]
@@ -300,18 +287,6 @@ mod tests {
         let second = instance("ledger".parse().unwrap(), &pod, [10, 244, 1, 2].into(), &pod.offers[0], "node1");
         assert_eq!(second.labels[DATA_LABEL], "3fa1-db.shop");
         assert!(!first_instance(&pod).labels.contains_key(DATA_LABEL));
-    }
-
-    #[test]
-    fn mark_of_a_released_plan_counts_only_while_the_storage_is_unknown() {
-        let mut pod = db();
-        assert_eq!((first_instance(&pod).has_storage, first_instance(&pod).cluster), (false, None));
-
-        pod.offers[0].origin.has_own_data = true;
-        assert!(first_instance(&pod).has_storage);
-
-        pod.has_storage = Some(false);
-        assert!(!first_instance(&pod).has_storage);
     }
 
     #[test]

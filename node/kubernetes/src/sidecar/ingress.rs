@@ -8,6 +8,7 @@ use starling_agent::Workloads;
 use starling_documents::{Hash, PublicKey};
 use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 use starling_host::task::spawn;
+use starling_proto::release::PROTOCOL;
 use tokio::sync::watch;
 
 use super::protocol::{MAX_WAIT, Query, SignedRules};
@@ -105,7 +106,13 @@ impl Ingress {
 
     async fn query(&self, known: Option<Hash>) -> Result<(Hash, Arc<IngressRules>), String> {
         let nonce = Hash(rand::random());
-        let query = Query::Ingress { namespace: self.namespace.clone(), uid: self.uid.clone(), nonce, known };
+        let query = Query::Ingress {
+            namespace: self.namespace.clone(),
+            uid: self.uid.clone(),
+            nonce,
+            known,
+            protocol: PROTOCOL,
+        };
         let timeout = if known.is_some() { MAX_WAIT + RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
 
         let signed: Option<SignedRules> =

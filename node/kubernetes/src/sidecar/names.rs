@@ -156,17 +156,16 @@ fn direct_cause(
 ) -> Option<DirectCause> {
     // A sidecar does not know its cluster, so only the address tells the Service's pods from those of its namesakes.
     let own_place = Place::Pods { service: entry.target.clone(), cluster: None };
-    let is_listed = |pod: IpAddr| entry.listed_pods.contains(&pod) || entry.ready_pods.contains(&pod);
     let is_own = |instance: &&Endpoint| {
-        instance.place().matches(&own_place) && instance.pod_address().is_some_and(|pod| is_listed(pod.ip()))
+        instance.place().matches(&own_place)
+            && instance.pod_address().is_some_and(|pod| entry.listed_pods.contains(&pod.ip()))
     };
     let own: Vec<_> = instances.iter().filter(is_own).collect();
 
-    let may_have_data = entry.may_have_data || entry.is_new_database;
     if let Some(home) = home {
         // The name must not reach the excluded pods, even while the home is down.
         let is_outside = !home.contains(&own_place) || own.iter().any(|pod| !home.contains(&pod.place()));
-        if is_outside && (may_have_data || !entry.ready_pods.is_empty()) {
+        if is_outside && (entry.may_have_data || !entry.ready_pods.is_empty()) {
             return None;
         }
     } else if own.iter().any(|pod| pod.is_held_for_tcp()) {
@@ -191,7 +190,7 @@ fn direct_cause(
     let is_other_data =
         |instance: &Endpoint| instance.place() != own_place && instance.keeps_data() && instance.has_connections();
     let has_pods = !own.is_empty() || !meshed_pods.is_empty();
-    let would_be_held = home.is_none() && may_have_data && !has_pods && instances.iter().any(is_other_data);
+    let would_be_held = home.is_none() && entry.may_have_data && !has_pods && instances.iter().any(is_other_data);
     would_be_held.then_some(DirectCause::OtherData)
 }
 
@@ -223,7 +222,6 @@ mod tests {
             other_pods: pods(&[]),
             listed_pods: pods(ready),
             may_have_data: true,
-            is_new_database: false,
         }
     }
 
@@ -293,9 +291,6 @@ mod tests {
 
         let replicated_or_import = ServiceEntry { may_have_data: false, ..entry(&[]) };
         assert_eq!(cause(&replicated_or_import, &[vm(Protocol::Tcp)], None), None);
-
-        let of_released_webhook = ServiceEntry { is_new_database: true, ..replicated_or_import };
-        assert_eq!(cause(&of_released_webhook, &[vm(Protocol::Tcp)], None), Some(DirectCause::OtherData));
     }
 
     #[test]

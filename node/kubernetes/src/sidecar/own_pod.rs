@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use starling_agent::{Instance, InstancePort, InstanceSource, Readiness, Registry, Target};
+use starling_proto::release::PROTOCOL;
 use starling_proto::{ONLY_PODS_LABEL, Protocol};
 use tokio::sync::watch;
 
@@ -43,7 +44,12 @@ impl OwnPod {
             registry.update(InstanceSource::Configuration, instances, |_| true).await;
 
             let timeout = if known.is_some() { MAX_WAIT + RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
-            let query = Query::Pod { namespace: self.namespace.clone(), uid: self.uid.clone(), known: known.clone() };
+            let query = Query::Pod {
+                namespace: self.namespace.clone(),
+                uid: self.uid.clone(),
+                known: known.clone(),
+                protocol: PROTOCOL,
+            };
             known = tokio::select! {
                 response = query.send::<Option<PodEntry>>(&webhook, timeout) => response.ok().flatten(),
                 Ok(()) = rules.changed() => continue,

@@ -23,16 +23,32 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(10);
 /// In bytes.
 const MAX_RESPONSE: u64 = 4 << 20;
 
+/// `protocol` is the sidecar's [`starling_proto::release::PROTOCOL`], or 0 from 0.5.0. [`Self::Service`] has no room for it,
+/// because a webhook of 0.5.0 accepts only a name there.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Query {
     /// The response is a [`ServiceEntry`], or `null` if calls must stay direct.
     Service(ServiceName),
     /// The response is a [`PodEntry`], as soon as that differs from `known`. It is `null` for an unknown pod.
-    Pod { namespace: String, uid: String, known: Option<PodEntry> },
+    Pod {
+        namespace: String,
+        uid: String,
+        known: Option<PodEntry>,
+        #[serde(default)]
+        protocol: u32,
+    },
     /// The response is [`SignedRules`], as soon as their hash differs from `known`. It is `null` for an unknown pod.
-    Ingress { namespace: String, uid: String, nonce: Hash, known: Option<Hash> },
+    Ingress {
+        namespace: String,
+        uid: String,
+        nonce: Hash,
+        known: Option<Hash>,
+        #[serde(default)]
+        protocol: u32,
+    },
 }
+starling_proto::until_protocol!(6, "delete `serde(default)` from `protocol` in both queries");
 
 /// The JSON of a pod's ingress rules. The signature also covers the query, so that no response can be replayed.
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,15 +98,10 @@ pub(crate) struct ServiceEntry {
     /// Pods with a sidecar that the Service does not select. They may still offer the service, because they do not
     /// follow its selector.
     pub(crate) other_pods: BTreeSet<IpAddr>,
-    /// The Service's pods, including those that are not ready. Empty from a webhook of version 0.4.0 or older.
-    #[serde(default)]
+    /// The Service's pods, including those that are not ready.
     pub(crate) listed_pods: BTreeSet<IpAddr>,
     /// The Service has a selector and is not replicated, so its pods may have other data than instances elsewhere.
-    #[serde(default)]
     pub(crate) may_have_data: bool,
-    /// The same for a Service with a `tcp` port. Sidecars and webhooks of version 0.4.0 know only this field.
-    #[serde(default)]
-    pub(crate) is_new_database: bool,
 }
 
 impl Query {
@@ -120,6 +131,16 @@ mod tests {
     use starling_identity::SigningKey;
 
     use super::*;
+
+    #[test]
+    fn queries_of_0_5_0_have_protocol_0() {
+        let pod = serde_json::json!({"pod": {"namespace": "shop", "uid": "a", "known": null}});
+        let ingress =
+            serde_json::json!({"ingress": {"namespace": "shop", "uid": "a", "nonce": Hash([1; 32]), "known": null}});
+
+        assert!(matches!(serde_json::from_str(&pod.to_string()), Ok(Query::Pod { protocol: 0, .. })));
+        assert!(matches!(serde_json::from_str(&ingress.to_string()), Ok(Query::Ingress { protocol: 0, .. })));
+    }
 
     #[test]
     fn rules_count_only_for_their_query_and_with_the_key_of_the_webhook() {

@@ -37,7 +37,7 @@ async fn update(
 ) -> kube::Result<()> {
     let mut configuration = configurations.get(name).await?;
 
-    // Versions up to 0.3.0 added the namespace as an owner, and Argo CD never deletes an object that has one.
+    // An object of 0.3.0 or earlier has the namespace as an owner, and Argo CD never deletes an object that has one.
     let owners = &mut configuration.metadata.owner_references;
     if owners.iter().flatten().any(|owner| owner.kind == "Namespace") {
         *owners = None;

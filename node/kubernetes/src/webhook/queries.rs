@@ -18,7 +18,7 @@ use super::injection::Injector;
 use crate::addresses::slices::{self, EndpointSlice, Locality};
 use crate::api::{self, Mirror, Objects, in_namespace};
 use crate::ignored_annotations;
-use crate::objects::{DefaultPorts, NamespaceServices, Offer, OfferOrigin, Pod, SIDECAR, Service};
+use crate::objects::{DefaultPorts, NamespaceServices, Pod, SIDECAR, Service};
 use crate::sidecar::protocol::{MAX_WAIT, PodEntry, Query, Selection, ServiceEntry, read_line, write_line};
 
 /// A mesh has at most 500 sidecars, and each keeps two queries open.
@@ -71,11 +71,11 @@ impl QueryServer {
     async fn respond(mut self, mut stream: TcpStream) -> io::Result<()> {
         let response = match read_line(&mut stream, MAX_QUERY).await? {
             Query::Service(name) => serde_json::to_vec(&self.service(&name))?,
-            Query::Pod { namespace, uid, known } => {
+            Query::Pod { namespace, uid, known, .. } => {
                 let _ = tokio::time::timeout(MAX_WAIT, self.wait_for_change(&namespace, &uid, known)).await;
                 serde_json::to_vec(&self.pod(&namespace, &uid))?
             }
-            Query::Ingress { namespace, uid, nonce, known } => {
+            Query::Ingress { namespace, uid, nonce, known, .. } => {
                 let rules = match self.node_name(&namespace, &uid).zip(self.injector.ingress.as_ref()) {
                     Some((node, ingress)) => ingress.signed(&node, &uid, nonce, known).await,
                     None => None,
@@ -129,9 +129,7 @@ fn selection(pod: &Pod, service: &Service) -> Option<Selection> {
     }
 
     let offers = NamespaceServices::new(vec![service], &DefaultPorts::default()).offers_of(pod).ok()?;
-    // Older sidecars would not repeat the origin as known, so their queries would never wait.
     let offer = offers.services.into_iter().find(|offer| !offer.is_alias);
-    let offer = offer.map(|offer| Offer { origin: OfferOrigin::default(), ..offer });
 
     // A Service without ports says nothing about a pod that it selects.
     (offer.is_some() || !service.selects(pod)).then(|| Selection { service: service.metadata.name.clone(), offer })
@@ -162,7 +160,6 @@ fn entry(
             other_pods: BTreeSet::new(),
             listed_pods: BTreeSet::new(),
             may_have_data: false,
-            is_new_database: false,
         });
     }
 
@@ -183,7 +180,6 @@ fn entry(
         other_pods: others.filter_map(|pod| pod.status.ip.parse().ok()).collect(),
         listed_pods: backends.iter().map(|backend| (*backend.address.ip()).into()).collect(),
         may_have_data: service.may_have_data(),
-        is_new_database: service.is_new_database(),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Completes a plan of version 0.4.0 or older, which lacks the storage of pods, and in 0.3.0 also their cluster.
+//! Completes a stored plan of 0.4.0 or earlier, which lacks the storage of pods, and in 0.3.0 also their cluster.
 //!
 //! The stored plan takes effect before the agent's own watches respond. A wrong guess would have a lasting effect: storage
 //! founds a home, and its absence can end a hold.
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::Plan;
+use super::{Plan, Workload};
 use crate::api::{self, Cluster, Mirror, Objects};
-use crate::objects::{Namespace, Pod, cluster_id, watch_cluster_id};
+use crate::objects::{Namespace, Offer, Pod, cluster_id, watch_cluster_id};
 
 /// The objects that have the missing facts. They stay current while the agent waits for its turn.
 pub(crate) struct MissingFacts {
@@ -62,6 +62,13 @@ impl Plan {
     }
 }
 
+impl Workload {
+    /// Until the API server has provided the storage, the guess of 0.4.0 for each offer counts, so that none of its holds ends.
+    pub(crate) fn has_storage_for(&self, offer: &Offer) -> bool {
+        self.has_storage.unwrap_or(offer.origin.has_own_data)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -70,7 +77,7 @@ mod tests {
     use crate::objects::from_manifest;
 
     /// Version 0.4.0 has marked the cache for its port, and has exempted the database for its age.
-    fn released_plan() -> Plan {
+    fn plan_of_0_4_0() -> Plan {
         let pod = |has_own_data: bool| {
             let origin = json!({"created": "2026-06-01T00:00:00Z", "has_own_data": has_own_data});
             let offer = json!({"name": "a", "port": 1, "target": 1, "protocol": "tcp", "ignores_readiness": false, "origin": origin});
@@ -86,14 +93,14 @@ mod tests {
     }
 
     #[test]
-    fn api_server_replaces_the_guesses_of_a_released_plan() {
+    fn api_server_replaces_the_guesses_of_0_4_0() {
         let pod = |uid: &str, volumes: Value| {
             let pod = from_manifest(&json!({"metadata": {"uid": uid}, "spec": {"volumes": volumes}})).unwrap();
             ((String::new(), uid.to_owned()), pod)
         };
         let pods: Objects<Pod> = [pod("cache", Value::Null), pod("db", json!([{"persistentVolumeClaim": {}}]))].into();
 
-        let mut plan = released_plan();
+        let mut plan = plan_of_0_4_0();
         plan.complete(Some(&pods), Some(9));
 
         assert_eq!(facts(&plan), [(Some(false), 9), (Some(true), 9), (Some(false), 9)]);
@@ -101,9 +108,22 @@ mod tests {
 
     #[test]
     fn storage_stays_unknown_without_the_api_server() {
-        let mut plan = released_plan();
+        let mut plan = plan_of_0_4_0();
         plan.complete(None, None);
 
         assert_eq!(facts(&plan), [(None, 7); 3]);
+    }
+
+    #[test]
+    fn guess_counts_only_while_the_storage_is_unknown_and_survives_a_save() {
+        let storage = |plan: &Plan| -> Vec<_> {
+            plan.workloads.values().map(|pod| pod.has_storage_for(&pod.offers[0])).collect()
+        };
+
+        let mut plan: Plan = serde_json::from_value(json!(plan_of_0_4_0())).unwrap();
+        assert_eq!(storage(&plan), [true, false, true]);
+
+        plan.complete(Some(&Objects::new()), None);
+        assert_eq!(storage(&plan), [false; 3]);
     }
 }
