@@ -8,6 +8,7 @@ has answered once, then each failure and each request that has bypassed the mesh
   once       a POST on a connection of its own
   grpc, tcp  a call; a connection
   session    a busy connection that stays open, as to a database; it is opened again when it ends
+  lasting    such a connection that must not end
   stream     an HTTP response without an end; it is also opened again
   endless    such a response that must not end
 """
@@ -118,7 +119,7 @@ async def ping(host: str) -> None:
         raise ValueError(rest)
 
 
-async def session(host: str) -> None:
+async def session(host: str, may_end: bool) -> None:
     while True:
         with contextlib.suppress(OSError, EOFError):
             reader, writer = await asyncio.open_connection(host, 8082)
@@ -127,6 +128,8 @@ async def session(host: str) -> None:
                     writer.write(b"query\n")
                     await reader.readuntil()
                     await asyncio.sleep(0.1)
+        if not may_end:
+            print("failed", f"lasting={host}", time.strftime("%T"), flush=True)
         await asyncio.sleep(0.1)
 
 
@@ -147,7 +150,7 @@ def sender(kind: str, host: str) -> Callable[[], Awaitable[None]]:
     if kind == "grpc":
         method = grpc.aio.insecure_channel(f"{host}:8081").unary_unary("/test.Echo/Echo")
         return functools.partial(method, b"ping", wait_for_ready=True)
-    if kind in ("tcp", "session"):
+    if kind in ("tcp", "session", "lasting"):
         return functools.partial(ping, host)
     return functools.partial(request, "GET" if kind == "get" else "POST", host, None if kind == "once" else [])
 
@@ -171,8 +174,10 @@ async def call(rate: float, targets: list[str]) -> None:
     terminated = termination()
     while not all([await attempt(target, False) for target in targets]):
         await asyncio.sleep(0.2)
-    sessions = [asyncio.create_task(session(target.split("=")[1])) for target in targets if target.startswith("session=")]
+    sessions = []
     for kind, host in (target.split("=") for target in targets):
+        if kind in ("session", "lasting"):
+            sessions.append(asyncio.create_task(session(host, may_end=kind == "session")))
         if kind in ("stream", "endless"):
             sessions.append(asyncio.create_task(stream(host, may_end=kind == "stream")))
     print("ready", flush=True)

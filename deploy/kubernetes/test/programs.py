@@ -20,11 +20,9 @@ DEBIAN = "trixie"
 DEBIAN_KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 DEBIAN_PACKAGES = "containerd,etcd-server,catatonit,busybox-static"
 DEBIAN_PROGRAMS = ("containerd", "ctr", "containerd-shim-runc-v2", "etcd", "catatonit", "busybox")
-# An early release, without address capture and access by kubeconfig.
-RELEASE = "eefd3dbb"
-# The last chart that lets a cluster change its mesh unnoticed.
-UNGUARDED_RELEASE = "cbb3dd22"
 LATEST_RELEASE = (ROOT / "tests/compat/releases.txt").read_text().split()[-1]
+# 0.4.0, from which there is no direct upgrade.
+REFUSED_RELEASE = "cbb3dd22"
 
 
 def download(prefix: Path) -> None:
@@ -37,7 +35,7 @@ def download(prefix: Path) -> None:
             shutil.copy2(f"{work}/debian/usr/bin/{program}", prefix / "bin")
 
 
-def released_binary(commit: str = RELEASE) -> Path:
+def released_binary(commit: str) -> Path:
     return Path(run(ROOT / "tests/compat/released", commit, timeout=INSTALL_TIMEOUT).strip())
 
 

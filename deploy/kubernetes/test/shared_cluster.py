@@ -20,7 +20,7 @@ CLUSTERS = {
     "names": ("names", "ports", "pod_ips", "recovery"),
     "services": ("services", "ingress", "resources", "network_policies"),
     "sidecar": ("sidecar", "own"),
-    "upgrade": ("upgrade_from_latest", "fallback", "upgrade"),
+    "upgrade": ("upgrade_from_latest", "upgrade_refused", "fallback", "upgrade"),
 }
 
 REMOVE_OBJECTS = """

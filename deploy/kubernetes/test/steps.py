@@ -6,7 +6,7 @@ import shutil
 
 from manifests import pod
 from mesh import Mesh, wait
-from programs import released_binary
+from programs import LATEST_RELEASE, released_binary
 from testnet import ROOT
 
 ORDERS = "kubectl -n shop exec deployment/orders -c orders --"
@@ -57,7 +57,7 @@ def run_job(mesh: Mesh, namespace: str) -> None:
 
 
 def downgrade_vm2(mesh: Mesh) -> None:
-    shutil.copy(released_binary(), mesh.files / "released")
+    shutil.copy(released_binary(LATEST_RELEASE), mesh.files / "released")
     mesh.until("! kill $(cat /run/starling.pid)", "vm2")
     mesh.run(f"setsid {mesh.files}/released agent >>/var/log/starling.log 2>&1 &", "vm2")
 

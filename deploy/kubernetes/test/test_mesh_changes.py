@@ -7,7 +7,7 @@ from cluster import NODES
 from load import finish_rollout, under_load
 from manifests import pod
 from mesh import Mesh, wait
-from programs import UNGUARDED_RELEASE
+from programs import LATEST_RELEASE
 from steps import AGENTS, ROLLOUT, UPGRADE, ip_of, sign
 from upgrades import ROLLBACK, install_release
 
@@ -62,7 +62,7 @@ def wait_for_standalone_mesh(mesh: Mesh) -> str:
 
 
 def test_released_chart_joins_a_mesh_with_default_deny(mesh):
-    install_release(mesh, UNGUARDED_RELEASE, "--set nodeAgent.minReadySeconds=1")
+    install_release(mesh, LATEST_RELEASE, "--set nodeAgent.minReadySeconds=1")
     mesh.apply(pod("outside", "default", "sleep 10000"))
     mesh.until(f"kubectl exec outside -- wget -T 2 -qO- http://{ip_of(mesh, 'db-0')}:8080/")
 

@@ -6,7 +6,7 @@ import pytest
 from cluster import NODES
 from manifests import pod
 from mesh import Mesh, wait
-from programs import UNGUARDED_RELEASE
+from programs import LATEST_RELEASE
 from steps import AGENTS, ORDERS, ROLLOUT, guide, log_of
 from upgrades import create_trusting_mesh, load_release
 
@@ -45,7 +45,7 @@ def expect_own_mesh_is_refused(mesh: Mesh) -> None:
 def test_released_manifests_join_a_mesh(mesh):
     create_trusting_mesh(mesh)
     mesh.run(f"""kubectl create namespace starling --save-config
-        {TEMPLATE} {load_release(mesh, UNGUARDED_RELEASE)} {JOIN} {SMALL} | kubectl apply -f -
+        {TEMPLATE} {load_release(mesh, LATEST_RELEASE)} {JOIN} {SMALL} | kubectl apply -f -
         {ROLLOUT} && kubectl -n starling rollout status deployment --timeout=3m
         kubectl apply -f deploy/kubernetes/example.yaml && kubectl label namespace shop starling.mesh/inject=enabled""")
     expect_calls(mesh)
@@ -60,7 +60,7 @@ def test_sync_without_values_stops_before_the_main_wave(mesh):
 
 
 def test_no_mesh_is_created_if_the_policy_comes_too_late(mesh):
-    """`helm template` puts the policy last, so the first upgrade of a released installation passes it."""
+    """`helm template` puts the policy last, so an installation without the policy gets it too late."""
     before = {agent["metadata"]["name"] for agent in mesh.get(AGENTS)["items"]}
     mesh.run(f"{TEMPLATE} {CHART} {SMALL} | kubectl apply -f -")
 

@@ -1,4 +1,4 @@
-"""Upgrades from an early release and back, under load, after bad upgrades that must leave its agents alone."""
+"""Upgrades of an installation that began without the markers, under load, after bad upgrades that must leave its agents alone."""
 
 import json
 
@@ -6,7 +6,7 @@ import pytest
 from load import FROM_POD, agents, finish_rollout, under_load
 from manifests import network_policy
 from mesh import Mesh, wait
-from programs import RELEASE
+from programs import LATEST_RELEASE
 from steps import UPGRADE, check_of, log_of
 from upgrades import PORT_IN_USE, ROLLBACK, expect_no_handover, install_release
 
@@ -19,7 +19,6 @@ BAD_VALUES = (
     ("""--set-literal 'config=log.access = "/missing/access.log"'""", "keeps serving"),
     ("--set 'seeds={10.98.0.101:7999}'", "cannot join"),
     ("--set cni.confDir=/etc/cni/missing.d", "cni.confDir"),
-    ("--set nodeAgent.resources.requests.memory=48Mi,nodeAgent.resources.limits.memory=48Mi", "memory limit is 48Mi"),
     ("--set image.tag=missing", "ImagePull"),
 )
 
@@ -34,13 +33,11 @@ def released_revision(mesh):
     return json.loads(mesh.run("helm status starling -n starling -o json"))["version"]
 
 
-def test_release_installs_and_is_too_old_for_a_kubeconfig(mesh):
-    # Longer than the 6 s after which its pods are not ready.
-    install_release(mesh, RELEASE, """--set-literal 'config=defaults.drain_timeout = "15s"'""")
-    # As the guide of that release recommends.
+def test_latest_release_installs(mesh):
+    """The values are the defaults of an installation that began without the markers."""
+    install_release(mesh, LATEST_RELEASE, "--set nodeAgent.captureAddresses=false,nodeAgent.networkPolicies=audit")
+    # As the guide of 0.2b recommends.
     mesh.apply(network_policy("deny-all", "shop", {}, ingress=[]))
-    refused = mesh.attempt("starling --kube status")
-    assert refused.returncode == 1 and "too old" in refused.stderr, refused
 
 
 def test_bad_upgrades_stop_at_the_first_node(mesh):
@@ -52,12 +49,14 @@ def test_bad_upgrades_stop_at_the_first_node(mesh):
 @pytest.mark.usefixtures("released_revision")
 def test_busy_upgrade_takes_one_node_at_a_time(mesh):
     with under_load(mesh, from_pod=f"{FROM_POD} session=db-tcp.shop.mesh.", may_bypass=True):
-        mesh.run(f"{UPGRADE} --set image.tag=")
+        # The upgrade creates them again, long after the DaemonSet.
+        mesh.run("kubectl -n starling delete configmap starling-capture-addresses starling-network-policies")
+        mesh.run(f"{UPGRADE} --set image.tag=,nodeAgent.captureAddresses=auto,nodeAgent.networkPolicies=auto")
         finish_rollout(mesh)
 
         first, second = sorted(agents(mesh).values(), key=lambda agent: agent["metadata"]["creationTimestamp"])
         ready = next(condition["lastTransitionTime"] for condition in first["status"]["conditions"] if condition["type"] == "Ready")
-        asked = next(line for line in log_of(mesh, second["metadata"]["name"]).splitlines() if "previous agent to drain" in line)
+        asked = next(line for line in log_of(mesh, second["metadata"]["name"]).splitlines() if "taking over from the previous agent" in line)
         assert ready < asked.split()[3], (ready, asked)
         assert ordinary_call(mesh) == "direct"
 
@@ -76,5 +75,5 @@ def test_rollback_fails_no_call(mesh, released_revision):
     with under_load(mesh, may_bypass=True):
         mesh.run(f"{ROLLBACK} {released_revision}")
         finish_rollout(mesh)
-        assert all(agent["spec"]["containers"][0]["image"].endswith(RELEASE) for agent in agents(mesh).values())
+        assert all(agent["spec"]["containers"][0]["image"].endswith(LATEST_RELEASE) for agent in agents(mesh).values())
         assert ordinary_call(mesh) == "direct"
