@@ -91,7 +91,7 @@ class MoveSource(PolicyOperation):
     """A policy moves to another repository and back, through pipelines with a gate."""
 
     def is_possible(self, model):
-        return super().is_possible(model) and self.service in model.policies and not model.hosts[self.via].is_downgraded
+        return super().is_possible(model) and self.service in model.policies
 
     def run(self, shell, model):
         def pipeline(options):

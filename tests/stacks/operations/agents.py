@@ -15,9 +15,6 @@ class Restart(HostOperation):
 class ChangeRelease(HostOperation):
     """Downgrades the host to the previous release, or upgrades it again, in the order of the package's scripts."""
 
-    def is_possible(self, model):
-        return super().is_possible(model) and (self.host not in model.other_copies or self.result(model).holds_copy_on(self.host))
-
     def run(self, shell, model):
         program = "current" if model.hosts[self.host].is_downgraded else "previous"
         shell.run(self.host, f"ln -sfn {program} /run/bin/installed && systemctl restart starling")
@@ -27,7 +24,6 @@ class ChangeRelease(HostOperation):
 
     def apply(self, model):
         model.hosts[self.host].is_downgraded ^= True
-        model.has_run_release = True
 
 
 @dataclass(frozen=True)

@@ -41,11 +41,6 @@ class SlowStart(ComposeUp):
     seconds: int = one_of(3, 15)
     binds_early: bool = flag()
 
-    def is_possible(self, model):
-        # On the previous release, a container is ready once its port is open.
-        has_downgraded_engine = any(model.hosts[host].is_downgraded for host in ORDERS_HOSTS)
-        return super().is_possible(model) and not (self.binds_early and has_downgraded_engine)
-
     def start_options(self):
         return {"warm_up": self.seconds, "binds_early": self.binds_early}
 

@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 from . import programs
-from .invariants import Violated
 from .model import DATABASE_HOSTS, HomeState, Instance
 from .operation import HostOperation, SignedOperation, can_sign, flag, one_of, signer
 
@@ -17,9 +16,8 @@ class HomeOperation(SignedOperation):
     key: str = one_of("owner", "editor")
 
     def is_possible(self, model):
-        # A revoked host gets no documents, and the previous release lacks the command.
-        can_run = not model.has_lasting_fault() and not model.hosts[self.via].is_downgraded
-        return super().is_possible(model) and can_run and can_sign(model, self.key)
+        # A revoked host gets no documents.
+        return super().is_possible(model) and not model.has_lasting_fault() and can_sign(model, self.key)
 
     def command(self, place):
         return f"starling home db {place} {signer(self.key)}"
@@ -30,22 +28,17 @@ class HomeOperation(SignedOperation):
 
 @dataclass(frozen=True)
 class DeclareHome(HomeOperation):
-    """Declares the present home. The command must refuse that while a downgraded host has a copy."""
+    """Declares the present home."""
 
     def is_possible(self, model):
-        return super().is_possible(model) and (model.home != HomeState.DECLARED or model.has_downgraded_copy())
+        return super().is_possible(model) and model.home != HomeState.DECLARED
 
     def run(self, shell, model):
-        command = self.command(model.database_host)
-        if not model.has_downgraded_copy():
-            shell.run(self.via, command)
-            shell.note_declaration(model.database_host)
-        elif shell.attempt(self.via, command).returncode == 0:
-            raise Violated("command", f"`{command}` has succeeded, although a host with a copy ignores homes")
+        shell.run(self.via, self.command(model.database_host))
+        shell.note_declaration(model.database_host)
 
     def apply(self, model):
-        if not model.has_downgraded_copy():
-            model.home = HomeState.DECLARED
+        model.home = HomeState.DECLARED
 
 
 @dataclass(frozen=True)
@@ -53,7 +46,7 @@ class DeclareAnywhere(HomeOperation):
     """Lets every copy serve, while there is only one."""
 
     def is_possible(self, model):
-        return super().is_possible(model) and model.home != HomeState.ANYWHERE and not model.other_copies and not model.has_downgraded_copy()
+        return super().is_possible(model) and model.home != HomeState.ANYWHERE and not model.other_copies
 
     def run(self, shell, model):
         shell.run(self.via, self.command("--anywhere"))
@@ -87,15 +80,10 @@ class Relocation(HomeOperation):
     host: str = one_of(*DATABASE_HOSTS)
 
     def is_possible(self, model):
-        knows_homes = not model.has_downgraded_copy() and not model.hosts[self.host].is_downgraded
-        return super().is_possible(model) and knows_homes and self.host != model.database_host
+        return super().is_possible(model) and self.host != model.database_host
 
     def restarts_old_copy(self):
         raise NotImplementedError
-
-    def look(self, shell):
-        """A release without homes ends the operation here, before anything has changed."""
-        shell.run(self.via, "starling home")
 
     def start_new_copy(self, shell, model):
         if self.host not in model.other_copies:
@@ -135,7 +123,6 @@ class Move(Relocation):
 
     def run(self, shell, model):
         old = model.database_host
-        self.look(shell)
         if not model.holds_copy_on(self.host):
             shell.run(self.via, self.command(old))
         self.start_new_copy(shell, model)
@@ -163,7 +150,6 @@ class RestoreElsewhere(Relocation):
 
     def run(self, shell, model):
         old = model.database_host
-        self.look(shell)
 
         with shell.disconnected(old):
             if self.loses_power:

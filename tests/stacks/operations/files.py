@@ -5,7 +5,6 @@ import zlib
 from dataclasses import dataclass
 
 from . import programs
-from .model import HomeState
 from .operation import HostOperation, Operation, flag, one_of
 
 # As in an archive.
@@ -33,10 +32,6 @@ class Restore(HostOperation):
 
     def is_possible(self, model):
         host = model.hosts[self.host]
-        # The previous release would trust the backup about which container has the data.
-        may_miss_move = host.is_downgraded and model.has_engine(self.host) and model.home != HomeState.NEVER_DECLARED
-        if may_miss_move and self.directory == DATA_DIRECTORY:
-            return False
         return super().is_possible(model) and host.backup is not None and host.backup >= host.spares
 
     def run(self, shell, model):

@@ -146,10 +146,6 @@ class VisitorOperation(SignedOperation):
 
     can_overlap = False
 
-    def is_possible(self, model):
-        uses_release = any(model.hosts[host].is_downgraded for host in model.enrollers() | {self.via})
-        return super().is_possible(model) and not uses_release
-
     def create_token(self, shell):
         shell.run(self.via, f"starling token create --name {VISITOR} --uses 2 --ephemeral 2s --dir ca >token-{VISITOR}")
 
@@ -176,9 +172,6 @@ class ComeAndGo(VisitorOperation):
                 shell.run(VISITOR, "systemctl stop starling")
             shell.destroy(VISITOR)
         self.wait_until_forgotten(shell)
-
-    def apply(self, model):
-        model.has_reused_name = True
 
 
 @dataclass(frozen=True)
@@ -266,7 +259,6 @@ class Replace(IdentityOperation):
             shell.run(self.via, f"starling force-leave {old_id}")
 
     def apply(self, model):
-        model.has_reused_name |= self.reuses_token
         old = model.hosts[self.host]
         if not self.reuses_token:
             end_tokens(old)

@@ -111,7 +111,7 @@ def judge_call(call, period):
             return violation("denied", f"was served by {call.server}")
         if call.server != PARTNER and all(model.hosts[call.server].is_revoked for model in models):
             return violation("denied", f"was served by {call.server}, which is revoked")
-        if all(model.is_withheld(call.host, call.service, call.version, period.unreachable_from(call.host)) for model in models):
+        if all(model.is_withheld(call.service, call.version, period.unreachable_from(call.host)) for model in models):
             return violation("withheld", f"was served by version {call.version} on {call.server}")
         if call.service == "db" and call.server not in period.homes(call):
             return violation("data", f"has reached the other copy on {call.server}")

@@ -1,7 +1,7 @@
 """The state that the successful commands have asked for. No I/O."""
 
 import copy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 HOSTS = ("a", "b", "c", "d", "e")
@@ -73,15 +73,11 @@ class Split:
     """Weights by version."""
 
     weights: dict[str, int] = field(default_factory=dict)
-    # The weights with which a release has finished. A command of the previous release leaves this mark as it is.
-    mark: dict[str, int] | None = None
-
-    @property
-    def is_finished(self):
-        return self.weights == self.mark
+    is_finished: bool = False
 
     def with_percentages(self, weights):
-        return replace(self, weights=dict.fromkeys(self.weights, 0) | weights)
+        """The result of `starling split` without `--finish`."""
+        return Split(dict.fromkeys(self.weights, 0) | weights)
 
 
 @dataclass
@@ -103,9 +99,6 @@ class Model:
     default_action: str = "allow"
     keys: set[str] = field(default_factory=lambda: {"editor", "operator"})
     days: int = 0
-    # Whether two machines have joined under one name with one token.
-    has_reused_name: bool = False
-    has_run_release: bool = False
     # The callers of the linked mesh's exports. Empty while either mesh has no `MeshLink`.
     linked_callers: frozenset[str] = frozenset(CLIENTS.values())
 
@@ -137,14 +130,8 @@ class Model:
     def database_hosts(self):
         return {instance.host for instance in self.instances_of("db")} | self.other_copies
 
-    def has_downgraded_copy(self):
-        return any(self.hosts[host].is_downgraded for host in self.database_hosts())
-
     def holds_copy_on(self, host):
         """Whether the mesh promises to hold a copy on this host, if the home is elsewhere."""
-        if self.hosts[host].is_downgraded:
-            # The previous release ignores homes, and holds only a container whose host has never served.
-            return self.has_engine(host) and self.home == HomeState.NEVER_DECLARED
         if self.home in (HomeState.NEVER_DECLARED, HomeState.DELETED):
             return self.has_engine(host)
         return self.home == HomeState.DECLARED
@@ -181,38 +168,36 @@ class Model:
     def running_versions(self):
         return {instance.version for instance in self.running(self.orders_name)}
 
-    def sees_finished_split(self, host, service):
-        """The previous release follows a finished split as it follows any other."""
-        is_downgraded = host is not None and self.hosts[host].is_downgraded
-        return self.splits.get(service, Split()).is_finished and not is_downgraded
+    def has_finished_split(self, service):
+        return self.splits.get(service, Split()).is_finished
 
-    def serving(self, service, host=None):
-        """The instances that may get the service's calls from `host`, or from any host that is not downgraded."""
+    def serving(self, service):
+        """The instances that may get the service's calls."""
         weights = self.splits.get(service, Split()).weights
         running = self.running(service)
 
-        if self.sees_finished_split(host, service):
+        if self.has_finished_split(service):
             return [instance for instance in running if weights.get(instance.version) != 0] or running
 
         weighted = [instance for instance in running if weights.get(instance.version)]
         return weighted or [instance for instance in running if instance.version not in weights]
 
-    def serving_versions(self, host=None):
-        return {instance.version for instance in self.serving(self.orders_name, host)}
+    def serving_versions(self):
+        return {instance.version for instance in self.serving(self.orders_name)}
 
-    def is_withheld(self, host, service, version, unreachable):
+    def is_withheld(self, service, version, unreachable):
         weights = self.splits.get(service, Split()).weights
         has_other_version = any(weights.get(instance.version) != 0 for instance in self.running(service, unreachable))
-        return weights.get(version) == 0 and (has_other_version or not self.sees_finished_split(host, service))
+        return weights.get(version) == 0 and (has_other_version or not self.has_finished_split(service))
 
     def must_succeed(self, host, caller, service):
         if service == "db" and host in self.hosts_with_refused_client():
             return False
-        return self.hosts[host].is_member and self.is_allowed(host, caller, service) and self.can_serve(service, host)
+        return self.hosts[host].is_member and self.is_allowed(host, caller, service) and self.can_serve(service)
 
-    def can_serve(self, service, host):
+    def can_serve(self, service):
         if service not in (STOCK, LEDGER):
-            return bool(self.serving(service, host))
+            return bool(self.serving(service))
         # A lasting connection ends with its gateway.
         return (all if service == LEDGER else any)(self.hosts[gateway].is_member for gateway in GATEWAYS)
 

@@ -26,20 +26,13 @@ def percentages(weights):
     return " ".join(f"{version}={weight}%" for version, weight in weights.items())
 
 
-def edited_split(model, via, weights):
-    """The result of `starling split` without `--finish`."""
-    split = model.splits[model.orders_name].with_percentages(weights)
-    return split if model.hosts[via].is_downgraded else Split(split.weights)
+def edited_split(model, weights):
+    return model.splits[model.orders_name].with_percentages(weights)
 
 
-def finished_split(model, via, weights):
-    """The result of a command that finishes a release, which those of the previous release do not."""
-    split = edited_split(model, via, weights)
-    if model.hosts[via].is_downgraded:
-        return split
-
-    weights = dict.fromkeys(model.running_versions(), 0) | split.weights
-    return Split(weights, mark=weights)
+def finished_split(model, weights):
+    """The result of a command that finishes a release."""
+    return Split(dict.fromkeys(model.running_versions(), 0) | edited_split(model, weights).weights, is_finished=True)
 
 
 def set_split(model, split):
@@ -106,7 +99,7 @@ class SetWeights(SignedOperation):
         shell.run(self.via, f"starling split {model.orders_name} {percentages(self.weights(model))} --dir ca")
 
     def apply(self, model):
-        set_split(model, edited_split(model, self.via, self.weights(model)))
+        set_split(model, edited_split(model, self.weights(model)))
 
 
 @dataclass(frozen=True)
@@ -119,8 +112,7 @@ class Finish(SignedOperation):
         return model.running_versions() - set(model.splits[model.orders_name].weights)
 
     def is_possible(self, model):
-        has_option = not model.hosts[self.via].is_downgraded
-        return super().is_possible(model) and orders_hosts_are_members(model) and has_option and self.version in model.running_versions()
+        return super().is_possible(model) and orders_hosts_are_members(model) and self.version in model.running_versions()
 
     def run(self, shell, model):
         command = f"starling split {model.orders_name} --finish --dir ca {self.version}=100%"
@@ -134,7 +126,7 @@ class Finish(SignedOperation):
         shell.run(self.via, command)
 
     def apply(self, model):
-        set_split(model, finished_split(model, self.via, {self.version: 100}))
+        set_split(model, finished_split(model, {self.version: 100}))
 
     def used_hosts(self, model):
         # The command demotes only the versions that its agent sees.
@@ -164,7 +156,7 @@ class Canary(SignedOperation):
         """A demoted version gets no requests anyway, so its release starts from the finished split."""
         (old,) = model.serving_versions()
         weights = model.splits[model.orders_name].weights
-        return not model.sees_finished_split(self.via, model.orders_name) or weights.get(self.version) != 0 or weights.get(old) == 0
+        return not model.has_finished_split(model.orders_name) or weights.get(self.version) != 0 or weights.get(old) == 0
 
     def run(self, shell, model):
         canary = Instance(model.orders_name, self.host, self.version)
@@ -181,7 +173,7 @@ class Canary(SignedOperation):
 
         # A release that is not finished, and ends while the old version is down, leaves the canary 1 %.
         if shell.is_overlapped and not outcome.is_promoted():
-            shell.run(self.via, restore if model.hosts[self.via].is_downgraded else f"{restore} --finish")
+            shell.run(self.via, f"{restore} --finish")
         return outcome
 
     def release(self, shell, model):
@@ -198,27 +190,27 @@ class Canary(SignedOperation):
         prepared = model.copy()
         prepared.instances.add(Instance(model.orders_name, self.host, self.version))
         if self.needs_first_weights(model):
-            prepared.splits[model.orders_name] = edited_split(model, self.via, self.first_weights(model))
+            prepared.splits[model.orders_name] = edited_split(model, self.first_weights(model))
         return prepared
 
     def apply(self, model):
         name = model.orders_name
         (old,) = model.serving_versions()
         prepared = self.prepared(model)
-        rollback = finished_split(prepared, self.via, {old: 100, self.version: 0})
+        rollback = finished_split(prepared, {old: 100, self.version: 0})
         if self.version != BROKEN_VERSION:
             model.instances = prepared.instances
 
         model.splits[name] = rollback
         if self.is_promoted():
-            set_split(model, finished_split(model, self.via, {old: 0, self.version: 100}))
+            set_split(model, finished_split(model, {old: 0, self.version: 100}))
         else:
             model.previous_splits.pop(name, None)
 
     def intermediate_models(self, model):
         (old,) = model.serving_versions()
         trial = self.prepared(model)
-        trial.splits[model.orders_name] = edited_split(trial, self.via, {old: 50, self.version: 50})
+        trial.splits[model.orders_name] = edited_split(trial, {old: 50, self.version: 50})
         return [self.prepared(model), trial, LostCanary(self.via, self.host, self.version).result(model)]
 
 

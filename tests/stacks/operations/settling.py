@@ -33,7 +33,7 @@ def shares(calls, period):
     """Under a finished split, each version that is not demoted must get calls."""
     (model,) = period.models
     service = model.orders_name
-    hosts = {host for host, caller in CLIENTS.items() if model.sees_finished_split(host, service) and model.must_succeed(host, caller, service)}
+    hosts = {host for host, caller in CLIENTS.items() if model.has_finished_split(service) and model.must_succeed(host, caller, service)}
     served = {call.version for call in calls if call.host in hosts and call.service == service}
 
     if hosts and (missing := model.serving_versions() - served):
@@ -58,11 +58,10 @@ def comparisons(testbed, model, host):
     held = {endpoint["node"] for endpoint in report(testbed, host, "endpoints db") if HELD_LABEL in endpoint["labels"]}
     yield "held copies of db", held.intersection(model.members()), model.other_copies.intersection(model.members())
 
-    state = model.hosts[host]
-    if not state.is_downgraded:
-        declared = [home["places"] for home in report(testbed, host, "home") if (home["service"], home["source"]) == ("db", "declared")]
-        yield "declared homes of db", declared, {HomeState.DECLARED: [[model.database_host]], HomeState.ANYWHERE: [[]]}.get(model.home, [])
+    declared = [home["places"] for home in report(testbed, host, "home") if (home["service"], home["source"]) == ("db", "declared")]
+    yield "declared homes of db", declared, {HomeState.DECLARED: [[model.database_host]], HomeState.ANYWHERE: [[]]}.get(model.home, [])
 
+    state = model.hosts[host]
     if not state.was_enroller:
         services = (report(testbed, host, "identity") or {}).get("services", [])
         spares = {service.rpartition("/")[2] for service in services} & SPARE_SERVICES

@@ -10,7 +10,7 @@ from .administration import Apply
 from .agents import ChangeRelease, CutOff, Reboot, Restart
 from .containers import SlowStart
 from .databases import DeclareAnywhere, DeclareHome, DeleteHome, Move, Relocation, RemoveCopy, RestoreElsewhere, StartCopy
-from .exceptions import FAULTS_OF_RELEASES, KNOWN_PROBLEMS, known_problem
+from .exceptions import KNOWN_PROBLEMS, known_problem
 from .hosts import Revoke
 from .invariants import Declaration, Period, judge_call, merged_period, repeated_runs
 from .journal import Call, Journal, Run
@@ -151,25 +151,16 @@ def test_demoted_version_may_serve_while_the_winner_is_unreachable():
     assert [verdict(SERVED, Period.of_step(0, promoted, [fault])) for fault in faults] == [None, None, None, "withheld", "withheld"]
 
 
-def test_downgraded_caller_never_calls_a_demoted_version():
-    period = after(PROMOTE, ChangeRelease("a"), Deploy("1", "d"))
-    assert [verdict(call, period) for call in (SERVED, FAILED, replace(FAILED, host="b"))] == ["withheld", None, "available"]
-
-
-def test_post_that_crosses_a_close_may_fail_only_at_a_downgraded_caller():
-    error = "502 connection lost: closed by the peer: this node stops (first unprocessed stream: 9)"
-    crossing = replace(FAILED, service="web", kind="post", error=error)
+def test_downgraded_host_excuses_no_failed_call():
     (before,) = after(ChangeRelease("a")).models
-    period = Period.of_step(0, before, [ChangeRelease("b")])
-
-    assert verdict(crossing, period) == "Requests that cross the end of a stop"
-    assert verdict(replace(crossing, host="e"), period) == "available"
+    for call in FAILED, replace(FAILED, service="web", kind="post"), replace(FAILED, kind="poll", end=60), FAILED_WRITE:
+        assert verdict(call, Period.of_step(0, before, [ChangeRelease("b")])) == "available"
 
 
 def test_weights_that_are_set_by_hand_ban_a_version_until_they_are_finished():
     ban = SetWeights("a", "2", "1", 100)
     histories = [(PROMOTE, ban), (PROMOTE, ban, Finish("a", "2")), (ChangeRelease("a"), PROMOTE)]
-    assert [Deploy("1", "d").is_possible(after(*history).models[0]) for history in histories] == [False, True, False]
+    assert [Deploy("1", "d").is_possible(after(*history).models[0]) for history in histories] == [False, True, True]
 
 
 def test_third_version_must_get_calls_beside_a_finished_release():
@@ -234,22 +225,13 @@ def test_no_operation_pools_two_copies():
     (with_copy,) = after(DECLARE, StartCopy("c")).models
 
     assert not StartCopy("c").is_possible(Model.initial("hosts"))
-    for operation in (DeclareAnywhere("a", "owner"), DeleteHome("a", "owner"), ChangeRelease("c")):
+    for operation in (DeclareAnywhere("a", "owner"), DeleteHome("a", "owner")):
         assert not operation.is_possible(with_copy), operation
-
-
-def test_refused_declaration_changes_nothing():
-    assert after(ChangeRelease("e"), DECLARE).models[0].home == HomeState.NEVER_DECLARED
 
 
 def test_every_exception_has_a_heading_in_the_limits():
     headings = re.findall(r"^#+ (.*)", (ROOT / "docs/limits.md").read_text(), re.MULTILINE)
     assert set(KNOWN_PROBLEMS) <= set(headings)
-
-
-def test_every_fault_of_a_release_has_a_row_in_the_upgrade_guide():
-    features = re.findall(r"^\| \[?([^]|]+?)(?:]| \|)", (ROOT / "docs/guides/upgrade.md").read_text(), re.MULTILINE)
-    assert set(FAULTS_OF_RELEASES) <= set(features)
 
 
 def test_second_run_of_a_post_is_a_violation():
