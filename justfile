@@ -29,9 +29,9 @@ ci:
 hosts *ARGS:
     cargo test --test hosts {{ARGS}}
 
-# Upgrade a mesh of each released version under load (root)
-upgrade:
-    tests/compat/upgrade
+# Open the data of each release, and upgrade and roll back the previous one under load; ARGS name commits (root)
+upgrade *ARGS:
+    tests/compat/upgrade {{ARGS}}
 
 # Run third-party test suites directly and through two nodes; -k selects some
 compat *ARGS:

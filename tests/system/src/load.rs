@@ -40,7 +40,7 @@ pub struct OpenLoop {
     url: String,
     arrivals: Arrivals,
     timeout: Duration,
-    keep_alive: Option<Duration>,
+    keep_alive: bool,
     expects_echo: bool,
     has_users: bool,
     start: Option<SystemTime>,
@@ -63,7 +63,7 @@ impl OpenLoop {
             url,
             arrivals,
             timeout: DEFAULT_TIMEOUT,
-            keep_alive: None,
+            keep_alive: false,
             expects_echo: false,
             has_users: false,
             start: None,
@@ -72,12 +72,7 @@ impl OpenLoop {
 
     /// Reuses connections.
     pub fn keep_alive(self) -> Self {
-        self.keep_alive_for(Duration::MAX)
-    }
-
-    /// Reuses a connection only this soon after its last request.
-    pub(crate) fn keep_alive_for(self, limit: Duration) -> Self {
-        Self { keep_alive: Some(limit), ..self }
+        Self { keep_alive: true, ..self }
     }
 
     /// Sends each request as another user, named in the header `x-user`.
@@ -129,7 +124,7 @@ impl OpenLoop {
 
     async fn run_until(self, stop: impl Future) -> anyhow::Result<Report> {
         let url: Uri = self.url.parse().with_context(|| format!("'{}' is not a URL", self.url))?;
-        let client = Arc::new(Client::of(&url).reusing_within(self.keep_alive.unwrap_or_default()));
+        let client = Arc::new(Client::of(&url));
         let schedule = self.arrivals.schedule();
 
         let now = SystemTime::now();
@@ -185,11 +180,11 @@ impl OpenLoop {
         if self.has_users {
             request = request.header("x-user", number);
         }
-        if self.keep_alive.is_none() {
+        if !self.keep_alive {
             request = request.header(header::CONNECTION, "close");
         }
         let request = request.body(Empty::new()).map_err(Failure::broken)?;
-        let response = client.send(request, self.keep_alive.is_some()).await.map_err(Failure::broken)?;
+        let response = client.send(request, self.keep_alive).await.map_err(Failure::broken)?;
 
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if !response.status().is_success() {

@@ -80,7 +80,7 @@ enum Verb {
     Routes(RoutesOptions),
     /// Measure quotas on five hosts, also while hosts fail. Exits with 1 if a limit is exceeded.
     Quotas(QuotasOptions),
-    /// Upgrade a mesh of an older version with policies, enrollers and a revoked host under load. Exits with 1 if a request
+    /// Upgrade a mesh of a release with its stored data: under load and back, or with a full stop. Exits with 1 if a request
     /// failed.
     Upgrade(UpgradeOptions),
     /// Measure the time until a policy and a revocation close open connections on all nodes.

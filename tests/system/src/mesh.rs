@@ -38,7 +38,7 @@ pub struct MeshOfHosts {
 /// A node and its agent, running or not.
 struct MeshNode {
     node: Node,
-    /// Symbolic link to the agent's program, which [`MeshOfHosts::upgrade`] replaces.
+    /// Symbolic link to the agent's program, which [`MeshOfHosts::install`] replaces.
     link: PathBuf,
     agent: Option<Process>,
     /// File with the offset of the wall clock, for libfaketime.
@@ -80,10 +80,10 @@ impl MeshPlan {
         self
     }
 
-    /// Uses an older program for certificates, capture and agents, until [`MeshOfHosts::upgrade`].
+    /// Uses the program of a release for certificates, capture, commands and agents, until [`MeshOfHosts::install`].
     #[must_use]
-    pub fn old_program(mut self, older: &Path) -> Self {
-        self.old_program = Some(older.to_owned());
+    pub fn old_program(mut self, release: &Path) -> Self {
+        self.old_program = Some(release.to_owned());
         self
     }
 
@@ -117,8 +117,7 @@ impl MeshPlan {
             let name = format!("node-{}", host.number());
             let mut config = NodeConfig::new(&name, host.directory(), host.address(), &seeds);
             configure(host.number(), &mut config);
-            let mut node = mesh.add(&config).expect("the files of a node");
-            node.program.clone_from(&starling);
+            let node = mesh.add(&config).expect("the files of a node");
             let program = host.directory().join("starling");
             link(first, &program);
             if self.unprivileged && !host.is_rootless() {
@@ -215,10 +214,12 @@ impl MeshOfHosts {
         node.agent.replace(successor).expect("an agent runs")
     }
 
-    /// Switches a node to the program under test, from its next start on.
+    /// Switches a node to another program: its commands at once, and its agent from the next start on.
     #[track_caller]
-    pub fn upgrade(&self, number: usize) {
-        link(&self.node(number).program, &self.nodes[number].link);
+    pub fn install(&mut self, number: usize, program: &Path) {
+        let node = &mut self.nodes[number];
+        link(program, &node.link);
+        program.clone_into(&mut node.node.program);
     }
 
     /// Output of a command with `-o json`; null if the agent does not respond.

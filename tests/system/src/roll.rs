@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -26,9 +25,6 @@ pub(crate) const DEADLINE: u64 = 5;
 const BY_NAME_DIVISOR: f64 = 4.0;
 /// The load is stopped when the restarts are done.
 const MAX_LOAD_TIME: Duration = Duration::from_mins(10);
-/// A released agent that stops closes all idle connections after 250 ms, and a request that crosses the close is lost
-/// (RFC 9112, section 9.5). Its clients stay below that time, as with the keep-alive timeout of any server.
-pub(crate) const RELEASED_KEEP_ALIVE: Duration = Duration::from_millis(125);
 
 /// Options of `starling-testbed roll`.
 #[derive(Debug, Clone, clap::Args)]
@@ -45,9 +41,6 @@ pub struct RollOptions {
     /// Only this part.
     #[arg(long, value_enum)]
     pub only: Option<Part>,
-    /// Start all nodes from this older program, and upgrade each one by its restart.
-    #[arg(long, value_name = "STARLING")]
-    pub from: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
@@ -133,12 +126,11 @@ pub fn run(options: &RollOptions) -> anyhow::Result<()> {
 #[track_caller]
 pub fn measure(options: &RollOptions) -> Vec<RollReport> {
     let servers = usize::from(options.servers);
-    let (mut mesh, mut backends) = start(servers, options.from.as_deref());
+    let (mut mesh, mut backends) = start(servers);
     let parts = [Part::Servers, Part::Backends, Part::Callers];
     let parts = parts.into_iter().filter(|part| options.only.is_none_or(|only| only == *part));
-    let keep_alive = if options.from.is_some() { RELEASED_KEEP_ALIVE } else { Duration::MAX };
     let each = parts.map(|part| {
-        let clients = Clients::start(&mesh, 0..CALLERS, options.rate, options.deadline, keep_alive);
+        let clients = Clients::start(&mesh, 0..CALLERS, options.rate, options.deadline);
         std::thread::sleep(PAUSE);
         let restarts = match part {
             Part::Servers => restart_nodes(&mut mesh, CALLERS..CALLERS + servers),
@@ -154,20 +146,14 @@ pub fn measure(options: &RollOptions) -> Vec<RollReport> {
 pub(crate) struct Clients(Vec<RunningLoad>);
 
 impl Clients {
-    pub(crate) fn start(
-        mesh: &MeshOfHosts,
-        hosts: impl IntoIterator<Item = usize>,
-        rate: u32,
-        deadline: u64,
-        keep_alive: Duration,
-    ) -> Self {
+    pub(crate) fn start(mesh: &MeshOfHosts, hosts: impl IntoIterator<Item = usize>, rate: u32, deadline: u64) -> Self {
         let deadline = Duration::from_secs(deadline);
         let phase = LoadPhase { lasts: MAX_LOAD_TIME, rate: rate.into() };
         let slower = LoadPhase { rate: phase.rate / BY_NAME_DIVISOR, ..phase };
 
         let loads = hosts.into_iter().flat_map(|host| {
             let seed = host as u64;
-            let by_listener = proxy_load(&[phase], deadline, seed).keep_alive_for(keep_alive);
+            let by_listener = proxy_load(&[phase], deadline, seed);
             let by_name = OpenLoop::poisson("http://orders.mesh/", &[slower], seed).timeout(deadline).expect_echo();
             [by_listener, by_name].map(|load| load.start_on(mesh.host(host)))
         });
@@ -180,11 +166,8 @@ impl Clients {
     }
 }
 
-fn start(servers: usize, from: Option<&Path>) -> (MeshOfHosts, Vec<Backend>) {
-    let mut plan = MeshPlan::new("roll", CALLERS + servers).captured().managed();
-    if let Some(older) = from {
-        plan = plan.old_program(older);
-    }
+fn start(servers: usize) -> (MeshOfHosts, Vec<Backend>) {
+    let plan = MeshPlan::new("roll", CALLERS + servers).captured().managed();
     let mesh = plan.start(|number, node| {
         if number < CALLERS {
             node.listener(&PROXY_ADDRESS.to_string(), "orders");
@@ -205,10 +188,9 @@ fn start(servers: usize, from: Option<&Path>) -> (MeshOfHosts, Vec<Backend>) {
     (mesh, backends)
 }
 
-/// Restarts each agent with the program under test, and waits until all nodes list it as alive.
+/// Restarts each agent, and waits until all nodes list it as alive.
 fn restart_nodes(mesh: &mut MeshOfHosts, numbers: std::ops::Range<usize>) -> usize {
     for number in numbers.clone() {
-        mesh.upgrade(number);
         mesh.restart_agent(number, WAIT_TIMEOUT);
         mesh.wait_until_converged(WAIT_TIMEOUT);
         std::thread::sleep(PAUSE);

@@ -1,8 +1,7 @@
 //! Simulated members on loopback, each with a certificate, a gossip engine and its own sockets.
 //!
 //! They know only the real agents, and send them as many packets as the members of a whole mesh would. Each responds to pulls
-//! and lookups for all, and to every request with status 200. In a mesh of up to 500, the first responds to joins as a released
-//! node does, with megabytes of records. Anti-entropy treats them as one catalog.
+//! and lookups for all, and to every request with status 200. Anti-entropy treats them as one catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,7 +19,7 @@ use starling_gossip::{ConnectedPeer, Engine, Input, Output, Timings};
 use starling_identity::{Identity, PeerIdentity};
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
-use starling_proto::{BASE_MESH_SIZE, Generation, NodeId, POD_LABEL, ServiceName, VERSION_LABEL, clock};
+use starling_proto::{Generation, NodeId, POD_LABEL, ServiceName, VERSION_LABEL, clock};
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 
@@ -32,8 +31,6 @@ const MAX_MESSAGE: usize = 8 << 20;
 /// Bytes of records and of credentials in a join state.
 const MAX_STATE_RECORDS: usize = 160 << 10;
 const MAX_STATE_CREDENTIALS: usize = 1 << 20;
-/// Bytes of records in the join state of a released node.
-const MAX_RELEASED_STATE_RECORDS: usize = 5 << 20;
 /// Nodes in the response to a lookup.
 const MAX_RESOLVED: usize = 512;
 /// Instance numbers of the pods that were replaced before the start.
@@ -55,7 +52,6 @@ pub(super) struct PeerPlan {
 /// All simulated members.
 pub(super) struct Peers {
     pub(super) members: BTreeMap<NodeId, Peer>,
-    first: NodeId,
     authority: Authority,
     usage: Mutex<Usage>,
     /// The members that have accepted a connection for requests.
@@ -85,7 +81,6 @@ impl Peers {
         let timings = timings(plans.len().try_into()?);
         let generation = Generation(clock::now_secs().try_into()?);
 
-        let first = plans[0].identity.node_id();
         let authority = Authority::new(&plans.iter().map(|plan| &plan.identity).collect::<Vec<_>>());
         let mut members = BTreeMap::new();
         let mut listeners = Vec::new();
@@ -107,7 +102,6 @@ impl Peers {
 
         let peers = Arc::new(Self {
             members,
-            first,
             authority,
             usage: Mutex::default(),
             connected: Mutex::default(),
@@ -274,8 +268,7 @@ impl Peers {
     /// The state that a member would have if it knew all others.
     fn join_state(&self, node: NodeId, receiver: Option<NodeId>, is_partial: bool) -> v1::JoinState {
         let mut state = self.members[&node].engine.lock().state_for(receiver, is_partial);
-        let is_released = node == self.first && self.members.len() < BASE_MESH_SIZE;
-        let mut room = if is_released { MAX_RELEASED_STATE_RECORDS } else { MAX_STATE_RECORDS };
+        let mut room = MAX_STATE_RECORDS;
         let mut credential_room = MAX_STATE_CREDENTIALS;
 
         for (id, peer) in self.members.iter().filter(|(id, _)| **id != node && !is_partial) {

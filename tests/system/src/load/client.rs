@@ -1,7 +1,5 @@
 //! The HTTP/1.1 client of the load generator. It never repeats a request, so that each one that the mesh loses counts.
 
-use std::time::Duration;
-
 use anyhow::Context;
 use bytes::Bytes;
 use http::{Request, Response, Uri, header, request};
@@ -10,30 +8,18 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 
 /// A client of one server, with a connection pool.
 pub(crate) struct Client {
     /// `HOST:PORT`; a name is resolved for each connection.
     server: String,
-    reuse_within: Duration,
-    idle: Mutex<Vec<Idle>>,
-}
-
-struct Idle {
-    sender: SendRequest<Empty<Bytes>>,
-    last_request: Instant,
+    idle: Mutex<Vec<SendRequest<Empty<Bytes>>>>,
 }
 
 impl Client {
     pub(crate) fn of(url: &Uri) -> Self {
         let server = format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(80));
-        Self { server, reuse_within: Duration::MAX, idle: Mutex::default() }
-    }
-
-    /// Reuses a connection only this soon after its last request was sent.
-    pub(crate) fn reusing_within(self, reuse_within: Duration) -> Self {
-        Self { reuse_within, ..self }
+        Self { server, idle: Mutex::default() }
     }
 
     /// Sends a request and reads the whole response. With `keep`, the connection returns to the pool.
@@ -43,12 +29,11 @@ impl Client {
             None => (self.connect().await?, "new connection"),
         };
 
-        let last_request = Instant::now();
         let (head, body) = sender.send_request(request).await.context(origin)?.into_parts();
         let body = body.collect().await?.to_bytes();
 
         if keep {
-            self.idle.lock().push(Idle { sender, last_request });
+            self.idle.lock().push(sender);
         }
         Ok(Response::from_parts(head, body))
     }
@@ -56,8 +41,8 @@ impl Client {
     /// An idle connection that the server has not closed.
     async fn take_idle(&self) -> Option<SendRequest<Empty<Bytes>>> {
         loop {
-            let Idle { mut sender, last_request } = self.idle.lock().pop()?;
-            if sender.ready().await.is_ok() && last_request.elapsed() < self.reuse_within {
+            let mut sender = self.idle.lock().pop()?;
+            if sender.ready().await.is_ok() {
                 return Some(sender);
             }
         }

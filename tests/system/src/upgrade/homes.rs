@@ -1,7 +1,10 @@
-//! Homes in a mesh whose older version knows none. The stores are at `detect` ports that no release takes for a database.
+//! Stores with volumes keep their connections, and get a home. They are at `detect` ports that 0.4.0 takes for no database.
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
+
+use super::DataFormat;
 use super::mesh::{CALLERS, CONVERGENCE_TIMEOUT, SERVERS, Upgrade, Version};
 use crate::{NodeConfig, Process, wait_until};
 
@@ -39,9 +42,6 @@ for _ in range(int(sys.argv[2])):
     except OSError as error:
         print(error)
 "#;
-
-const DOCUMENT: &str =
-    r#"{"apiVersion":"starling/v1","kind":"Home","metadata":{"name":"scratch"},"spec":{"anywhere":true}}"#;
 
 struct Store {
     service: &'static str,
@@ -100,8 +100,8 @@ pub(super) fn configure(number: usize, node: &mut NodeConfig) {
     }
 }
 
-/// Starts all programs, and registers them with the older version, except for the newcomer.
-pub(super) fn start_stores(upgrade: &Upgrade<'_>) -> Vec<Process> {
+/// Starts all programs, and registers them with the release, except for the newcomer.
+pub(super) fn start_stores(upgrade: &Upgrade<'_>, format: DataFormat) -> Vec<Process> {
     let mesh = &upgrade.mesh;
     let mut programs = Vec::new();
     for store in [POOLED, GUARDED] {
@@ -111,6 +111,10 @@ pub(super) fn start_stores(upgrade: &Upgrade<'_>) -> Vec<Process> {
         }
     }
 
+    // A release with homes would hold the second instance.
+    if format >= DataFormat::Homes {
+        declare_anywhere(upgrade, Version::Old, POOLED.service);
+    }
     for number in POOLED.hosts {
         POOLED.register(upgrade, Version::Old, number);
     }
@@ -121,30 +125,33 @@ pub(super) fn start_stores(upgrade: &Upgrade<'_>) -> Vec<Process> {
     programs
 }
 
-/// Adds an empty store on the only upgraded host. To the callers of the older version, it is ready.
+/// Adds an empty store on an upgraded host.
 pub(super) fn register_newcomer(upgrade: &Upgrade<'_>) {
+    GUARDED.wait_until_served_by(upgrade, &[HOME]);
     GUARDED.register(upgrade, Version::New, NEWCOMER);
-
-    for caller in CALLERS {
-        wait_until(CONVERGENCE_TIMEOUT, &format!("node-{caller} lists the newcomer as ready"), || {
-            upgrade.mesh.instances(caller, GUARDED.service) == 2
-        });
-    }
 }
 
-/// Publishes a `Home` through an agent of the older version, which must pass it on to all members.
+/// Publishes a `Home` of the new version through an agent of the previous release, which must pass it on to all members.
 pub(super) fn forward_document(upgrade: &Upgrade<'_>) {
+    declare_anywhere(upgrade, Version::New, "scratch");
+}
+
+/// Signs a `Home` with this version, and publishes it with the release.
+fn declare_anywhere(upgrade: &Upgrade<'_>, version: Version, service: &str) {
     let mesh = &upgrade.mesh;
     let unsigned = mesh.host(NEWCOMER).next_file("home.json").display().to_string();
     let signed = mesh.host(NEWCOMER).next_file("home.signed").display().to_string();
-    std::fs::write(&unsigned, DOCUMENT).expect("the host's directory is writable");
+    let spec = json!({ "anywhere": true });
+    let document =
+        json!({ "apiVersion": "starling/v1", "kind": "Home", "metadata": { "name": service }, "spec": spec });
+    std::fs::write(&unsigned, document.to_string()).expect("the host's directory is writable");
 
-    upgrade.starling(Version::New, NEWCOMER, &["apply", "-f", &unsigned, "--dir", &mesh.ca(), "--out", &signed]);
+    upgrade.starling(version, NEWCOMER, &["apply", "-f", &unsigned, "--dir", &mesh.ca(), "--out", &signed]);
     upgrade.starling(Version::Old, CALLERS[1], &["apply", "-f", &signed]);
 
     for number in CALLERS.into_iter().chain(SERVERS) {
-        wait_until(CONVERGENCE_TIMEOUT, &format!("node-{number} has the home"), || {
-            mesh.json(number, &["get", "Home"])[0]["spec"]["anywhere"] == true
+        wait_until(CONVERGENCE_TIMEOUT, &format!("node-{number} has the home of {service}"), || {
+            mesh.json(number, &["get", "Home", service])["spec"]["anywhere"] == true
         });
     }
 }
@@ -164,7 +171,6 @@ pub(super) fn check(upgrade: &Upgrade<'_>) {
             endpoints.as_array().is_some_and(|all| all.len() == 2 && all.iter().all(is_listed_correctly))
         });
 
-        // A caller of the older version also chooses the newcomer, and must retry each connection that it refuses.
         assert_eq!(GUARDED.results(upgrade, caller), node_names(upgrade, &[HOME]), "connections of node-{caller}");
     }
 }

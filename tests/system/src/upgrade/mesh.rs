@@ -1,14 +1,15 @@
 //! The mesh that is upgraded: its hosts, its documents, and the commands and checks of its administrators.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::backend::{Backend, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
-use crate::{MeshOfHosts, MeshPlan, NodeConfig, Output, Program, wait_until};
+use crate::{MeshOfHosts, MeshPlan, NodeConfig, Output, Program, binary, wait_until};
 
 pub(super) const CALLERS: [usize; 2] = [0, 1];
 pub(super) const SERVERS: [usize; 3] = [2, 3, 4];
+pub(super) const ENROLLERS: [usize; 2] = [CALLERS[0], SERVERS[0]];
 pub(super) const REVOKED: usize = 5;
 const CAPACITY: Capacity = Capacity { workers: 8, mean: Duration::from_millis(5) };
 pub(super) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -33,15 +34,7 @@ spec:
       filters: [{ type: ResponseHeaderModifier, responseHeaderModifier: { set: [{ name: x-routed, value: 'yes' }] } }]
 ";
 
-/// Refuses all requests for one path.
-pub(super) const QUOTA: &str = "
-apiVersion: starling/v1
-kind: Quota
-metadata: { name: orders }
-spec: { service: orders, limits: [{ requests: 0, per: day, to: [{ paths: [/limited] }] }] }
-";
-
-/// Version of the command line that an administrator uses.
+/// The program of an agent, or of the command line that an administrator uses.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Version {
     Old,
@@ -50,39 +43,58 @@ pub(super) enum Version {
 
 pub(super) struct Upgrade<'o> {
     pub(super) mesh: MeshOfHosts,
-    pub(super) older: &'o Path,
+    older: &'o Path,
+    /// The command lines that work with the running agents, the oldest first.
+    pub(super) versions: &'static [Version],
     /// The policy [`REPORTS`] is in effect.
     has_reports: bool,
 }
 
 impl<'o> Upgrade<'o> {
     #[track_caller]
-    pub(super) fn start(older: &'o Path, configure: impl FnMut(usize, &mut NodeConfig)) -> (Self, [Backend; 3]) {
-        let plan = MeshPlan::new("upgrade", REVOKED + 1).captured().managed().old_program(older);
-        let mesh = plan.start(configure);
+    pub(super) fn start(
+        plan: MeshPlan,
+        older: &'o Path,
+        configure: impl FnMut(usize, &mut NodeConfig),
+    ) -> (Self, [Backend; 3]) {
+        let mesh = plan.old_program(older).start(configure);
         let backends =
             SERVERS.map(|number| Backend::start_on(mesh.host(number), "127.0.0.1:9000", CAPACITY, number as u64, &[]));
         mesh.wait_until_converged(CONVERGENCE_TIMEOUT);
-        wait_until(CONVERGENCE_TIMEOUT, "all callers reach the backends", || {
-            [&CALLERS[..], &[REVOKED]]
-                .concat()
-                .into_iter()
-                .all(|number| status(&mesh, number, &PROXY_ADDRESS.to_string(), "/1") == "200")
-        });
-        (Self { mesh, older, has_reports: false }, backends)
+
+        let upgrade = Self { mesh, older, versions: &[Version::Old], has_reports: false };
+        upgrade.wait_for_backends(&[CALLERS[0], CALLERS[1], REVOKED]);
+        (upgrade, backends)
+    }
+
+    pub(super) fn program(&self, version: Version) -> PathBuf {
+        match version {
+            Version::Old => self.older.to_owned(),
+            Version::New => binary::starling(),
+        }
+    }
+
+    /// Gives a host another program. A running agent keeps its own.
+    pub(super) fn install(&mut self, version: Version, number: usize) {
+        let program = self.program(version);
+        self.mesh.install(number, &program);
+    }
+
+    /// Replaces the kernel rules with those of the installed program, as the package does.
+    #[track_caller]
+    pub(super) fn install_capture(&self, number: usize) {
+        let node = self.mesh.node(number);
+        let arguments = ["capture", "install", "-c", &node.config().display().to_string()];
+        self.mesh.host(number).run(&node.program, arguments).expect_success("capture install");
     }
 
     /// Runs a command with the admin socket of a host's agent.
     #[track_caller]
     pub(super) fn starling(&self, version: Version, number: usize, arguments: &[&str]) -> Output {
-        let output = match version {
-            Version::New => self.mesh.starling(number, arguments),
-            Version::Old => {
-                let mut program = Program::new(self.older);
-                program.args(arguments).env("STARLING_ADMIN", self.mesh.node(number).socket());
-                self.mesh.host(number).run_program(&program)
-            }
-        };
+        let mut program = Program::new(self.program(version));
+        program.args(arguments).env("STARLING_ADMIN", self.mesh.node(number).socket());
+
+        let output = self.mesh.host(number).run_program(&program);
         output.expect_success(&format!("{version:?} starling {}", arguments.join(" ")));
         output
     }
@@ -109,78 +121,54 @@ impl<'o> Upgrade<'o> {
         self.starling(version, SERVERS[0], &["apply", "-f", &file.display().to_string(), "--key", &self.key("alice")])
     }
 
-    /// Uses every administrative feature of the older version.
+    /// Adds enrollers, administrators and policies, and revokes a host.
     #[track_caller]
-    pub(super) fn administer(&self) {
+    pub(super) fn administer(&self, version: Version) {
         let ca = self.mesh.ca();
-        let older = Version::Old;
         let owner = ["--dir", &*ca];
-        for number in [CALLERS[0], SERVERS[0]] {
+        for number in ENROLLERS {
             let name = format!("node-{number}");
             let out = self.mesh.host(number).directory().join("identity");
             let request = ["ca", "enroller", "--name", &name, "--service", "*/*", "--out", &out.display().to_string()];
-            self.starling(older, number, &[&request[..], &owner].concat());
+            self.starling(version, number, &[&request[..], &owner].concat());
         }
         for (name, role) in [("alice", &["editor", "--namespace", "default"][..]), ("bob", &["operator"])] {
             let key = self.key(name);
-            self.starling(older, 0, &["admin", "key", &key]);
+            self.starling(version, 0, &["admin", "key", &key]);
             let add = ["admin", "add", name, &format!("{key}.pub"), "--role"];
-            self.starling(older, 0, &[&add[..], role, &owner].concat());
+            self.starling(version, 0, &[&add[..], role, &owner].concat());
         }
-        for number in [CALLERS[1], SERVERS[1]] {
-            self.starling(older, number, &["identity", "--renew"]);
-        }
-        self.apply(older, 1, "orders", ORDERS, owner);
-        self.apply(older, 2, "private", PRIVATE, ["--key", &self.key("alice")]);
-        self.starling(older, 0, &[&["revoke", "node-5"][..], &owner].concat());
+        self.renew_certificates(version);
+        self.apply(version, 1, "orders", ORDERS, owner);
+        self.apply(version, 2, "private", PRIVATE, ["--key", &self.key("alice")]);
+        self.starling(version, 0, &[&["revoke", "node-5"][..], &owner].concat());
     }
 
-    /// The first upgraded host names the members of the older version as missing in the history of the mesh.
+    /// Two hosts get their certificates from an enroller.
     #[track_caller]
-    pub(super) fn check_history(&self) {
-        wait_until(CONVERGENCE_TIMEOUT, "`stat --mesh` names the members without a history", || {
-            let Output { stdout, stderr, .. } = self.starling(Version::New, SERVERS[0], &["stat", "--mesh"]);
-            stdout.contains("orders") && stderr.contains("node-0") && stderr.contains("its version keeps no history")
-        });
+    pub(super) fn renew_certificates(&self, version: Version) {
+        for number in [CALLERS[1], SERVERS[1]] {
+            self.starling(version, number, &["identity", "--renew"]);
+        }
     }
 
-    /// An editor changes policies with the new command line and an old agent, and vice versa.
+    /// An editor changes policies with the new command line, and then with the oldest one that works.
+    /// In a mixed mesh, each meets an agent of the other version.
     #[track_caller]
     pub(super) fn change_policies(&mut self) {
         let ca = self.mesh.ca();
         let alice = self.key("alice");
         self.apply(Version::New, CALLERS[1], "reports", REPORTS, ["--key", &alice]);
         self.has_reports = true;
-        self.check("after a new version has applied a policy beside an old agent");
+        self.check("after the new version has applied a policy");
         let carol = self.key("carol");
         self.starling(Version::New, 0, &["admin", "key", &carol]);
         let add = ["admin", "add", "carol", &format!("{carol}.pub"), "--role", "auditor", "--dir", &ca];
         self.starling(Version::New, CALLERS[1], &add);
         let delete = ["delete", "AuthorizationPolicy", "reports", "--key", &alice];
-        self.starling(Version::Old, SERVERS[0], &delete);
+        self.starling(self.versions[0], SERVERS[0], &delete);
         self.has_reports = false;
-        self.starling(Version::Old, SERVERS[0], &["admin", "remove", "carol", "--dir", &ca]);
-    }
-
-    /// Members of the older version keep a route without applying it, and `apply` names them.
-    #[track_caller]
-    pub(super) fn apply_route(&self) {
-        let stderr = self.apply_as_editor(Version::New, ROUTE).stderr;
-        assert!(stderr.contains("node-0") && stderr.contains("ignores routes"), "{stderr}");
-        assert!(!self.is_routed(CALLERS[0]));
-    }
-
-    /// A caller of the older version passes the refusal of an upgraded server on, and `apply` names the older servers.
-    #[track_caller]
-    pub(super) fn apply_quota(&self) {
-        let stderr = self.apply_as_editor(Version::New, QUOTA).stderr;
-        assert!(stderr.contains("does not enforce quotas"), "{stderr}");
-        let url = format!("http://{PROXY_ADDRESS}/limited");
-        wait_until(CONVERGENCE_TIMEOUT, "the upgraded server refuses a request", || {
-            let response = self.mesh.host(CALLERS[0]).run("curl", ["-si", "--max-time", "5", &url]).stdout;
-            assert!(!response.starts_with("HTTP/1.1 50"), "{response}");
-            response.starts_with("HTTP/1.1 429") && response.contains("x-ratelimit-limit: 0")
-        });
+        self.starling(self.versions[0], SERVERS[0], &["admin", "remove", "carol", "--dir", &ca]);
     }
 
     /// Does the host apply [`ROUTE`]?
@@ -189,8 +177,8 @@ impl<'o> Upgrade<'o> {
         self.mesh.host(number).run("curl", ["-si", "--max-time", "5", &url]).stdout.contains("x-routed: yes")
     }
 
-    /// An operator readmits the revoked host with the new command line and an old agent. The owner revokes it again with the old
-    /// command line and a new agent.
+    /// An operator readmits the revoked host with the new command line. The owner revokes it again with the oldest one that
+    /// works. In a mixed mesh, each meets an agent of the other version.
     #[track_caller]
     pub(super) fn change_members(&self) {
         let ca = self.mesh.ca();
@@ -199,7 +187,7 @@ impl<'o> Upgrade<'o> {
         wait_until(CONVERGENCE_TIMEOUT, "the host is back", || {
             CALLERS.iter().all(|number| self.mesh.state(*number, REVOKED).as_deref() == Some("alive"))
         });
-        self.starling(Version::Old, CALLERS[0], &["revoke", "node-5", "--dir", &ca]);
+        self.starling(self.versions[0], CALLERS[0], &["revoke", "node-5", "--dir", &ca]);
     }
 
     #[track_caller]
@@ -207,6 +195,21 @@ impl<'o> Upgrade<'o> {
         let members = || CALLERS.into_iter().chain(SERVERS);
         wait_until(CONVERGENCE_TIMEOUT, "all members see each other alive", || {
             members().all(|seen_by| members().all(|of| self.mesh.state(seen_by, of).as_deref() == Some("alive")))
+        });
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for_backends(&self, callers: &[usize]) {
+        wait_until(CONVERGENCE_TIMEOUT, "all callers reach the backends", || {
+            callers.iter().all(|number| status(&self.mesh, *number, &PROXY_ADDRESS.to_string(), "/1") == "200")
+        });
+    }
+
+    /// A host that has just started reaches nothing either, so this waits for the reason.
+    #[track_caller]
+    pub(super) fn wait_for_refusal_of_revoked_host(&self) {
+        wait_until(CONVERGENCE_TIMEOUT, "`check` on the revoked host names the revocation", || {
+            self.mesh.starling(REVOKED, &["check"]).stdout.contains("revoke")
         });
     }
 

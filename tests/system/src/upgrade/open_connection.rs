@@ -1,4 +1,4 @@
-//! An agent of format 5 parks its open TCP connections when it stops, and the new version must resume them.
+//! An agent parks its open TCP connections when it restarts, and the other version must resume them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The data of format 3: the older version stores history, logs and quota counts, and the new one must keep them.
+//! The data of format 3: the release stores history, logs and quota counts, and the new version must keep them.
 
 use std::fs;
 
@@ -27,7 +27,7 @@ pub(super) struct StoredData {
 }
 
 impl StoredData {
-    /// Creates the data with the older version.
+    /// Creates the data with the release.
     pub(super) fn create(upgrade: &Upgrade<'_>) -> Self {
         let mesh = &upgrade.mesh;
         upgrade.apply_as_editor(Version::Old, ROUTE);
@@ -48,9 +48,9 @@ impl StoredData {
         stored
     }
 
-    /// Checks that the mesh still has the data, and that the command lines of both versions show it.
+    /// Checks that the mesh still has the data, and that each command line shows it.
     pub(super) fn check(&self, upgrade: &Upgrade<'_>) {
-        for version in [Version::Old, Version::New] {
+        for &version in upgrade.versions {
             let output = |arguments: &[&str]| upgrade.starling(version, SERVERS[0], arguments).stdout;
 
             wait_until(CONVERGENCE_TIMEOUT, "the history has the early call", || {

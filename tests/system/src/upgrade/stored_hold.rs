@@ -10,11 +10,11 @@ use crate::{NodeConfig, Process, wait_until};
 const SERVICE: &str = "ledger";
 const ADDRESS: &str = "127.0.0.1:5432";
 const ESTABLISHED_HOST: usize = SERVERS[1];
-/// It is upgraded last, when no enroller of the older version can tell it about the established database.
+/// It is upgraded last, when no agent of the release can report the established database to it.
 const HELD_HOST: usize = SERVERS[2];
 
 pub(super) struct StoredHold {
-    /// The [`released_fields`] of the file that the older version has written.
+    /// The [`common_fields`] of the file that the release has written.
     fields: Value,
     _programs: [Process; 2],
 }
@@ -26,7 +26,7 @@ impl StoredHold {
         }
     }
 
-    /// Creates the hold with the older version.
+    /// Creates the hold with the release.
     pub(super) fn create(upgrade: &Upgrade<'_>) -> Self {
         let mesh = &upgrade.mesh;
         let programs = [ESTABLISHED_HOST, HELD_HOST].map(|number| mesh.host(number).web_server(ADDRESS, SERVICE));
@@ -40,7 +40,7 @@ impl StoredHold {
 
         // From now on, only the files of the agents have the established database.
         upgrade.starling(Version::Old, ESTABLISHED_HOST, &["deregister", SERVICE]);
-        let stored = Self { fields: released_fields(&stored_holds(upgrade)), _programs: programs };
+        let stored = Self { fields: common_fields(&stored_holds(upgrade)), _programs: programs };
         stored.check(upgrade);
         stored
     }
@@ -56,8 +56,8 @@ impl StoredHold {
         }
 
         let holds = stored_holds(upgrade);
-        assert_eq!(released_fields(&holds), self.fields, "the stored hold has changed");
-        assert_eq!(holds["upgraded"], Value::Null, "the agent takes the older version for one without holds");
+        assert_eq!(common_fields(&holds), self.fields, "the stored hold has changed");
+        assert_eq!(holds["upgraded"], Value::Null, "the agent takes the release for one without holds");
     }
 }
 
@@ -68,15 +68,13 @@ fn register_database(upgrade: &Upgrade<'_>, number: usize) {
     upgrade.starling(Version::Old, number, &[&register[..], &labels].concat());
 }
 
-/// The part of the service's entry that the older version reads after a downgrade. Later versions add fields.
-fn released_fields(holds: &Value) -> Value {
+/// The part of the service's entry that all versions with holds store.
+fn common_fields(holds: &Value) -> Value {
     let entry = &holds["services"][SERVICE];
     let members = entry["established"].as_object().expect("the service has established data");
 
-    let established: Map<_, _> = members
-        .iter()
-        .map(|(data, member)| (data.clone(), json!({ "node": member["node"], "absent_hours": member["absent_hours"] })))
-        .collect();
+    let established: Map<_, _> =
+        members.iter().map(|(data, member)| (data.clone(), json!({ "node": member["node"] }))).collect();
     json!({ "established": established, "held": entry["held"] })
 }
 

@@ -31,7 +31,7 @@ impl StoredInstances {
         node.service("stock", &format!("127.0.0.4:{}", PORTS[0])).set("log", log.display().to_string());
     }
 
-    /// Creates the data with the older version.
+    /// Creates the data with the release.
     pub(super) fn create(upgrade: &Upgrade<'_>) -> Self {
         let host = upgrade.mesh.host(SERVER);
         let mut programs = Vec::new();
@@ -70,7 +70,7 @@ impl StoredInstances {
         }
         assert_eq!(instance_numbers(upgrade), self.numbers, "the instances have other numbers");
 
-        for version in [Version::Old, Version::New] {
+        for &version in upgrade.versions {
             let lines_of = |service| {
                 let logs = upgrade.starling(version, SERVER, &["logs", service, "--only", "program"]);
                 logs.stdout.matches(LOG_LINE).count()

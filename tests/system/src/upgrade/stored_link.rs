@@ -1,5 +1,5 @@
-//! The links of format 6: a `MeshLink` document, and the imports that its gateway stores. The linked mesh keeps the older
-//! version.
+//! The links of format 6: a `MeshLink` document, and the imports that its gateway stores. The linked mesh keeps the previous
+//! release, except after a full stop.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ const IMPORT_LISTENER: &str = "127.0.0.1:9004";
 
 pub(super) struct StoredLink {
     partner: Node,
-    /// `None` while the gateway is upgraded.
+    /// `None` while the gateway changes its version.
     partner_agent: Option<Process>,
     _program: Process,
 }
@@ -39,12 +39,12 @@ impl StoredLink {
         }
     }
 
-    /// Starts the other mesh, and links both with the older version.
+    /// Starts the other mesh, and links both with the release.
     pub(super) fn create(upgrade: &Upgrade<'_>) -> Self {
         let host = upgrade.mesh.host(PARTNER_HOST);
         let directory = host.directory().join("west");
         fs::create_dir(&directory).expect("the host's directory is writable");
-        let west = Mesh::open(upgrade.older, &directory).expect("a certificate authority");
+        let west = Mesh::open(&upgrade.program(Version::Old), &directory).expect("a certificate authority");
 
         let mut config = NodeConfig::new("gateway", &west.path("gateway"), host.address(), &[]);
         config.share_host().set("dns.vip_range", "127.78.0.0/24").may_run("*-at-east/*");
@@ -77,11 +77,17 @@ impl StoredLink {
         link
     }
 
-    /// Stops the other mesh before the gateway is upgraded, so that only the gateway's files have the import.
-    pub(super) fn prepare_upgrade_of(&mut self, number: usize) {
+    /// Stops the other mesh before the gateway restarts, so that only the gateway's files have the import.
+    pub(super) fn prepare_restart_of(&mut self, number: usize) {
         if number == GATEWAY {
             self.partner_agent = None;
         }
+    }
+
+    /// Stops the other mesh, and upgrades it too, because a gateway refuses those of 0.4.0.
+    pub(super) fn prepare_full_stop(&mut self, upgrade: &Upgrade<'_>) {
+        self.partner_agent = None;
+        self.partner.program = upgrade.program(Version::New);
     }
 
     /// Checks that the gateway still offers the import, and that calls cross the link.
@@ -96,14 +102,14 @@ impl StoredLink {
         wait_until(CONVERGENCE_TIMEOUT, "a call crosses the link", || {
             status(&upgrade.mesh, CALLER, IMPORT_LISTENER, "/") == "200"
         });
-        for version in [Version::Old, Version::New] {
+        for &version in upgrade.versions {
             let links = upgrade.starling(version, GATEWAY, &["get", "MeshLink", "-o", "name"]).stdout;
             assert!(links.contains("west"), "{version:?} starling lists these links: {links}");
         }
     }
 
     fn start_partner(&mut self, upgrade: &Upgrade<'_>) {
-        let mut agent = Program::new(upgrade.older);
+        let mut agent = Program::new(&self.partner.program);
         agent.args(["agent", "-c"]).arg(self.partner.config());
         self.partner_agent = Some(upgrade.mesh.host(PARTNER_HOST).spawn(&agent));
 

@@ -16,7 +16,7 @@ fn short_run(peer: Peer, fault: Fault, settings: Settings) -> Figures {
 }
 
 fn short_roll(part: Part) -> RollReport {
-    let options = RollOptions { rate: 20, servers: 2, deadline: 30, only: Some(part), from: None, json: false };
+    let options = RollOptions { rate: 20, servers: 2, deadline: 30, only: Some(part), json: false };
 
     let [report] = roll::measure(&options).try_into().unwrap();
     assert_eq!(report.restarts, 2);

@@ -117,7 +117,7 @@ fn check_takeovers(mesh: &mut MeshOfHosts, url: &str) {
     let load = OpenLoop::new(url, 20, Duration::from_secs(15)).start_on(mesh.host(0));
     let mut retired = [1, 0, 0, 1].map(|number| {
         let retired = mesh.take_over(number, WAIT_TIMEOUT);
-        // A released agent gets no first connection to a host behind NAT (docs/limits.md).
+        // A retired agent gets no first connection to a host behind NAT (docs/limits.md).
         mesh.host(0).run("curl", ["-sf", url]).expect_success("a call after the takeover");
         retired
     });
