@@ -53,14 +53,15 @@ class Internet(Network):
 class Site(Mesh):
     """Has two gateways and the calling host `front`. No connection gets in before `expose_gateways`."""
 
-    def __init__(self, name, internet, number):
-        super().__init__(internet.directory / name)
+    def __init__(self, name, internet, number, binary=STARLING):
+        super().__init__(internet.directory / name, ca_binary=binary)
+        self.binary = binary
         self.directory.mkdir()
         self.name = name
         self.internet = internet
         self.public_address = f"{internet.subnet}.{number}"
 
-    def start(self, listens=False, gateway_binary=STARLING):
+    def start(self, listens=False):
         self.internet.connect_router(self.switch, self.public_address)
         self.switch.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
         self.switch.run("nft", "-f", "-", stdin="""
@@ -72,7 +73,7 @@ class Site(Mesh):
             }
         """)
 
-        self.gateways = [self.add(name, ["*/*"], binary=gateway_binary) for name in GATEWAYS]
+        self.gateways = [self.add(name, ["*/*"], binary=self.binary) for name in GATEWAYS]
         for gateway in self.gateways:
             gateway.ip(f"route add default via {self.switch.address}")
             gateway.write("/etc/resolv.conf", f"nameserver {self.internet.switch.address}\n")
@@ -85,16 +86,16 @@ class Site(Mesh):
         self.signed("ca", "enroller", "--service", "*/*")
         self.fingerprint = self.front.run("starling", "identity", "--fingerprint").strip()
 
-    def add_caller(self, name, binary=STARLING):
+    def add_caller(self, name, binary=None):
         """Its clients call as front.shop, because that is its only service."""
-        host = self.add(name, ["front.shop"], binary=binary)
+        host = self.add(name, ["front.shop"], binary=binary or self.binary)
         host.write("/etc/starling/conf.d/front.toml", '[[service]]\nname = "front.shop"\naddress = "127.0.0.1:3000"')
         host.start_agent()
         return host
 
-    def add_server(self, name, services, binary=STARLING):
+    def add_server(self, name, services, binary=None):
         """`services` has the settings of each service, by its name."""
-        host = self.add(name, services, binary=binary)
+        host = self.add(name, services, binary=binary or self.binary)
         for service, settings in services.items():
             port = link_programs.PORTS[settings.get("protocol", "http")]
             keys = {"name": service, "address": f"127.0.0.1:{port}", "port": 80, **settings}
@@ -113,7 +114,11 @@ class Site(Mesh):
         return collections.Counter(line for log in self.directory.glob("*-programs.log") for line in log.read_text().splitlines())
 
     def expose_gateways(self, *numbers):
-        """Forwards one public address to each link port, and lists them under PUBLIC_NAME. Former addresses stop working."""
+        """Lists the addresses of `forward_link_ports` under PUBLIC_NAME."""
+        self.internet.publish(PUBLIC_NAME, self.forward_link_ports(*numbers))
+
+    def forward_link_ports(self, *numbers):
+        """Forwards one public address to each link port, and returns the addresses. Former ones stop working."""
         addresses = [f"{self.internet.subnet}.{number}" for number in numbers]
         self.switch.ip("address flush dev wan secondary")
         self.switch.run("nft", "flush chain router exposed")
@@ -121,7 +126,7 @@ class Site(Mesh):
         for gateway, address in zip(self.gateways, addresses, strict=True):
             self.switch.ip(f"address add {address}/24 dev wan")
             self.switch.run("nft", f"add rule router exposed ip daddr {address} th dport {LINK_PORT} dnat to {gateway.address}")
-        self.internet.publish(PUBLIC_NAME, addresses)
+        return addresses
 
     @contextlib.contextmanager
     def cut(self, gateway=None, match=""):

@@ -26,6 +26,15 @@ class MeshHost(Host):
         until(f"the agent of {self.name} responds", lambda: agent.poll() is not None or self.run("starling", "status"), CommandFailed)
         assert agent.poll() is None, f"the agent of {self.name} has exited"
 
+    def install_program(self, binary):
+        """A running agent keeps its own program."""
+        self.run("mount", "--bind", binary, "/run/bin/starling")
+
+    def start_program(self, binary):
+        """Upgrades or downgrades a host whose agent has stopped."""
+        self.install_program(binary)
+        self.start_units()
+
     def findings(self, check):
         return [report for report in json.loads(self.attempt("starling", "check", "-o", "json").stdout) if report["check"] == check]
 
@@ -84,6 +93,16 @@ class Mesh(Network):
             host.install(example)
         host.run("starling", "capture", "install")
         return host
+
+    def stop_agents(self):
+        for host in self.hosts.values():
+            host.stop("agent")
+
+    def upgrade_with_full_stop(self):
+        """Afterwards, the agents know only what their files have."""
+        self.stop_agents()
+        for host in self.hosts.values():
+            host.start_program(STARLING)
 
     def cut_power(self, hosts):
         """The hosts lose their programs and nftables rules, and none sees another one fail. Their files stay."""

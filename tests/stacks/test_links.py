@@ -21,8 +21,9 @@ import pytest
 from link_clients import Load, call, connect, send
 from link_sites import GATEWAYS, LINK_PORT, PUBLIC_NAME, ROUND_TRIP, Internet, Site
 from mesh import STARLING, Mesh
-from testnet import MAX_WAIT_SECONDS, ROOT, CommandFailed, run, until
-from testnet.installing import INSTALL_TIMEOUT, install_packages
+from testnet import MAX_WAIT_SECONDS, CommandFailed, until
+from testnet.installing import install_packages
+from testnet.releases import PREVIOUS, released
 
 LONGEST_NAME = "s" * 63
 # The hosts `a` and `b` of both meshes run these.
@@ -164,18 +165,19 @@ def carriers(near, far):
 
 
 @pytest.fixture(scope="module")
-def released():
-    return run(ROOT / "tests/compat/released", "ed47b281", timeout=INSTALL_TIMEOUT).strip()
+def previous():
+    return released(PREVIOUS)
 
 
 @pytest.fixture(scope="module")
-def released_gateway():
-    return run(ROOT / "tests/compat/released", "cbb3dd22", timeout=INSTALL_TIMEOUT).strip()
+def too_old():
+    """The only refused release that has links."""
+    return released("0.4.0")
 
 
 @pytest.fixture(scope="module")
-def internet(tmp_path_factory, released, released_gateway):
-    """Depends on the released versions, whose build needs the network of the machine."""
+def internet(tmp_path_factory, previous, too_old):
+    """Depends on the releases, whose build needs the network of the machine."""
     install_packages("dnsmasq-base")
     with Internet(tmp_path_factory.mktemp("links")) as internet:
         yield internet
@@ -665,11 +667,27 @@ class TestHub:
         assert max(runs[result.id] for result in failing.calls) <= MAX_ATTEMPTS
 
 
+@contextlib.contextmanager
+def linked(site, west, number, listens):
+    """Starts a site, and links it with west. If it listens, west dials the two addresses after `number`."""
+    site.start(listens)
+    site.add_server("a", SERVICES)
+    to_site = link_to(site)
+    to_west = link_to(west)
+    if listens:
+        to_site["spec"]["dial"] = [f"{address}:{LINK_PORT}" for address in site.forward_link_ports(number + 1, number + 2)]
+        to_west["spec"]["dial"] = []
+
+    site.apply(to_west)
+    with west.applied(to_site):
+        yield
+
+
 class TestReleased:
-    def test_released_nodes_call_imports_and_serve_exports(self, west, east, released):
+    def test_nodes_of_the_previous_release_call_imports_and_serve_exports(self, west, east, previous):
         services = {"stock.shop": {}, "stock-tcp.shop": {"protocol": "tcp", "address": f"127.0.0.1:{link_programs.PORTS['http']}"}}
-        west.add_server("old", services, released)
-        old = east.add_caller("old", released)
+        west.add_server("old", services, previous)
+        old = east.add_caller("old", previous)
         west.apply(link_to(east, exports=[*SHARED, *services]))
         east.apply(link_to(west, imports=[*SHARED, *services]))
 
@@ -683,21 +701,52 @@ class TestReleased:
             load.wait_for_gets()
         assert_no_get_failed_and_no_post_ran_twice(load, west)
 
-    def test_released_gateways_carry_calls_in_both_directions(self, internet, west, east, released_gateway):
-        with Site("south", internet, 40) as south:
-            south.start(gateway_binary=released_gateway)
-            south.add_server("a", SERVICES)
-            south.apply(link_to(west))
+    @pytest.mark.parametrize(("name", "number", "listens"), [("south", 40, False), ("coast", 50, True)], ids=["dialer", "listener"])
+    def test_linked_mesh_upgrades_and_rolls_back_under_load(self, internet, west, east, previous, name, number, listens):
+        with Site(name, internet, number, previous) as site, linked(site, west, number, listens):
+            wait_for_link(west, site)
 
-            with west.applied(link_to(south)):
-                wait_for_link(west, south)
-                for near, far in (south, west), (west, south):
-                    with echo_connection(near, far) as connection, Load(near.front, f"orders.shop-at-{far.name}") as load:
-                        load.run_for(3)
-                        assert_echoes_much(connection)
-                    assert not load.failures()
+            with (
+                echo_connection(site, west) as outward,
+                echo_connection(west, site) as inward,
+                Load(site.front, ORDERS) as to_west,
+                Load(west.front, f"orders.shop-at-{name}") as from_west,
+            ):
+                for binary in STARLING, previous:
+                    for host in site.hosts.values():
+                        host.install_program(binary)
+                        take_over(host)
+                        host.run("starling", "capture", "install")
+                        assert_echoes(outward)
+                        assert_echoes(inward)
 
-    def test_mesh_without_links_has_no_more_sockets_than_the_release(self, tmp_path, released):
+                assert_echoes_much(outward)
+                assert_echoes_much(inward)
+
+            for load, server in (to_west, west), (from_west, site):
+                assert not load.failures()
+                assert_no_get_failed_and_no_post_ran_twice(load, server)
+
+    @pytest.mark.parametrize(("name", "number", "listens"), [("hill", 60, False), ("lake", 70, True)], ids=["dialer", "listener"])
+    def test_old_gateways_are_refused_until_their_upgrade(self, internet, west, east, too_old, name, number, listens):
+        with Site(name, internet, number, too_old) as site, Load(east.front, ORDERS) as other_link, linked(site, west, number, listens):
+            for gateway in west.gateways:
+                until("check names the cause", lambda gateway=gateway: "0.5.0 or later" in gateway.attempt("starling", "check", "-o", "json").stdout)
+
+            until("`links` names the cause", lambda: "0.5.0 or later" in west.front.attempt("starling", "links", name).stdout)
+            assert report(west.front, "links", name)[0]["state"] == "down"
+            for near, far in (site, west), (west, site):
+                result = call(near.front, f"orders.shop-at-{far.name}")
+                assert result.status != 200 and result.id not in far.runs(), result
+
+            site.upgrade_with_full_stop()
+            wait_for_link(west, site)
+            for near, far in (site, west), (west, site):
+                assert wait_for_status(near.front, f"orders.shop-at-{far.name}").site == far.name
+
+        assert not other_link.failures()
+
+    def test_mesh_without_links_has_no_more_sockets_than_the_previous_release(self, tmp_path, previous):
         def sockets(binary, name):
             """Counts the TCP and UDP sockets by their port, with all ephemeral ports as one."""
             (tmp_path / name).mkdir()
@@ -712,4 +761,4 @@ class TestReleased:
 
         current = sockets(STARLING, "current")
         assert current["udp", 7947]
-        assert current <= sockets(released, "released")
+        assert current <= sockets(previous, "previous")

@@ -1,123 +1,157 @@
-"""The host `old` runs a released version, in a mesh whose other hosts use instances, ports and strict checks."""
+"""The host `laggard` has missed the upgrade of its mesh, and runs a release that the members refuse."""
 
-from concurrent.futures import ThreadPoolExecutor
+import json
+import re
 
 import pytest
 import web
-from mesh import Mesh
-from testnet import ROOT, run, until
-from testnet.installing import INSTALL_TIMEOUT, install_packages
+from link_clients import Load, call
+from mesh import STARLING, Mesh
+from testnet import until
+from testnet.installing import install_packages
+from testnet.releases import PREVIOUS, REFUSED, released
 
-ADMIN_PORT = 9000
-PROTOCOLS = ["http", "tcp"]
-SERVICES = [f"{name}-{protocol}" for name in ("web", "db", "mixed") for protocol in PROTOCOLS]
-
-pytestmark = pytest.mark.parametrize("protocol", PROTOCOLS)
-
-
-def offer(host, service, port, *settings):
-    """Offers a program under two names, one for each protocol."""
-    for protocol in PROTOCOLS:
-        lines = ["[[service]]", f'name = "{service}-{protocol}"', f'address = "127.0.0.1:{port}"', f'protocol = "{protocol}"', "port = 80", *settings]
-        host.write(f"/etc/starling/conf.d/{service}-{protocol}-{port}.toml", "\n".join(lines).replace("PROTOCOL", protocol))
+# `a` and `b` are the seeds.
+SERVICES = {"a": ["api"], "b": ["web"], "c": ["api", "web"], "laggard": ["web", "archive"]}
+# Long enough for the laggard to suspect the members that ignore it, and to spread that through one that does not.
+SECONDS_BESIDE_LAGGARD = 20
+FIRST_STEP = re.compile(r"upgrade .*to 0\.5\.0 first", re.DOTALL)
 
 
-def responders(host, server):
-    """The programs that respond to a burst of requests. None stands for a failure."""
-
-    def call(_):
-        try:
-            status, body = web.request(host, f"http://{server}/")
-        except web.ERRORS as error:
-            print(server, error)
-            return None
-
-        if status != 200:
-            print(server, status, body)
-            return None
-        return body
-
-    with ThreadPoolExecutor(20) as executor:
-        return set(executor.map(call, range(20)))
+def alive_members(host):
+    return {member["name"] for member in json.loads(host.run("starling", "members", "-o", "json")) if member["state"].lower() == "alive"}
 
 
-def assert_reaches_exactly(host, server, expected):
-    seen = set()
-
-    def has_seen_all():
-        # On a busy machine, calls can time out while the nodes first connect.
-        reached = responders(host, server)
-        seen.update(reached - {None})
-        assert seen <= expected
-        return seen == expected and None not in reached
-
-    until(f"{server} has reached {expected}", has_seen_all)
+def wait_for_members(hosts):
+    names = {host.name for host in hosts}
+    until(f"{sorted(names)} are the members", lambda: all(alive_members(host) == names for host in hosts))
 
 
-@pytest.fixture(scope="module", params=["8adf88c", "c3af714", "eefd3dbb"])
-def mesh(request, tmp_path_factory):
+def check(host):
+    return host.attempt("starling", "check", "-o", "json")
+
+
+def start_old_mesh(mesh, release):
+    """Leaves the laggard with data of its own: its key, and with a release that has the command, a registration."""
+    for name, services in SERVICES.items():
+        host = mesh.add(name, services, binary=mesh.ca_binary)
+        web.start_nginx(host, name, 8080)
+
+        registers = name == "laggard" and release not in ("0.1.0", "0.2a")
+        configured = ["web"] if registers else services
+        host.write("/etc/starling/conf.d/services.toml", "".join(f'[[service]]\nname = "{service}"\naddress = "127.0.0.1:8080"\nport = 80\n' for service in configured))
+        host.start_agent()
+        if registers:
+            host.run("starling", "register", "archive", "--address", "127.0.0.1:8080", "--port", "80")
+
+    wait_for_members(mesh.hosts.values())
+    mesh["a"].wait_for_endpoints("archive", ready=1)
+
+
+def assert_is_refused(mesh, release, new_hosts):
+    laggard = mesh["laggard"]
+    version = "0.2.0" if release in ("0.2a", "0.2b", "0.2c") else release
+
+    (warning,) = until("a names the laggard", lambda: [finding for finding in mesh["a"].findings("releases") if finding["state"] != "ok"])
+    assert warning["state"] == "warning"
+    assert "laggard" in warning["found"] and version in warning["found"]
+    assert "0.5.0 or later" in warning["hint"]
+
+    result = check(mesh["a"])
+    assert result.returncode == 0, result.stdout
+
+    # 0.1.0 does not show the text of a refusal.
+    if release != "0.1.0":
+        until("the laggard shows the refusal", lambda: "upgrade it to 0.5.0 or later" in check(laggard).stdout)
+
+    for host in new_hosts:
+        assert "laggard" not in host.run("starling", "members", "-o", "name")
+        assert "archive" not in host.run("starling", "services", "-o", "name")
+
+
+@pytest.mark.parametrize(
+    ("release", "release_of_b"),
+    [*((release, "current") for release in REFUSED), ("0.2a", PREVIOUS), ("0.4.0", PREVIOUS)],
+)
+def test_old_host_harms_no_member_and_works_after_its_upgrade(tmp_path, release, release_of_b):
     install_packages("nginx")
-    released = run(ROOT / "tests/compat/released", request.param, timeout=INSTALL_TIMEOUT).strip()
-    admin = f'ports.admin = {{ address = "127.0.0.1:{ADMIN_PORT}", protocol = "PROTOCOL" }}'
+    is_mixed = release_of_b == PREVIOUS
+    program_of_b = released(PREVIOUS) if is_mixed else STARLING
 
-    with Mesh(tmp_path_factory.mktemp(request.param), ca_binary=released) as mesh:
-        for name in "a", "b":
-            host = mesh.add(name, SERVICES)
-            web.start_nginx(host, f"{name}-admin", ADMIN_PORT)
-            offer(host, "web", 8080, admin)
-            offer(host, "mixed", 8080, admin)
-            offer(host, "db", 8080, 'health = { http = "/primary", strict = true }')
+    with Mesh(tmp_path, ca_binary=released(release)) as mesh:
+        start_old_mesh(mesh, release)
+        a, b, c, laggard = mesh.hosts.values()
 
-        web.start_nginx(mesh["a"], "second", 8081)
-        offer(mesh["a"], "web", 8081, 'instance = "second"')
-        offer(mesh.add("old", SERVICES, binary=released), "mixed", 8080)
+        mesh.stop_agents()
+        for host, program in (a, STARLING), (b, program_of_b), (c, STARLING):
+            host.start_program(program)
+        wait_for_members([a, b, c])
+        for host, service in (a, "web"), (c, "web"), (b, "api"):
+            host.wait_for_endpoints(service, ready=2)
 
-        for host in mesh.hosts.values():
-            web.start_nginx(host, host.name, 8080)
-            host.start_agent()
+        with Load(b, "api") as throughout:
+            with Load(a, "web") as of_a, Load(c, "web") as of_c:
+                laggard.start_agent()
+                if is_mixed:
+                    until("the previous release admits the laggard", lambda: "laggard" in alive_members(b))
 
-        for protocol in PROTOCOLS:
-            mesh["old"].wait_for_endpoints(f"web-{protocol}", ready=3)
-            mesh["a"].wait_for_endpoints(f"mixed-{protocol}", ready=3)
-        yield mesh
+                of_a.run_for(SECONDS_BESIDE_LAGGARD)
+                assert_is_refused(mesh, release, [a, c] if is_mixed else [a, b, c])
+                if not is_mixed:
+                    assert alive_members(laggard) == {"laggard"}
 
+            with Load(a, "web") as during_upgrade:
+                laggard.stop("agent")
+                laggard.start_program(STARLING)
+                wait_for_members([a, b, c, laggard])
 
-def test_released_caller_reaches_the_default_port_of_every_instance(mesh, protocol):
-    for port in 80, 1234:
-        assert_reaches_exactly(mesh["old"], f"web-{protocol}.mesh:{port}", {"a", "b", "second"})
+                until("the laggard serves its own service", lambda: call(a, "archive").body == "laggard")
+                until("the laggard calls the members", lambda: call(laggard, "api").status == 200)
+                until("the warning is gone", lambda: not a.problems("releases"))
 
-
-def test_released_caller_of_a_further_port_reaches_no_other_port(mesh, protocol):
-    # The caller also picks the instance `second`, which lacks the port. Such calls may fail.
-    for _ in range(3):
-        reached = responders(mesh["old"], f"web-{protocol}.mesh:{ADMIN_PORT}") - {None}
-        assert reached
-        assert reached <= {"a-admin", "b-admin"}
-
-
-def test_call_to_a_further_port_skips_the_released_instance(mesh, protocol):
-    assert_reaches_exactly(mesh["a"], f"mixed-{protocol}.mesh:{ADMIN_PORT}", {"a-admin", "b-admin"})
+        for load in throughout, of_a, of_c, during_upgrade:
+            assert not load.failures()
+        assert {result.body for result in of_a.calls + of_c.calls} == {"b", "c"}
 
 
-def test_released_instance_has_the_name_of_its_node(mesh, protocol):
-    assert_reaches_exactly(mesh["a"], f"old.mixed-{protocol}.default.mesh", {"old"})
+def validate_restart(host):
+    """Runs the new program beside the installed one, as an administrator does before an upgrade."""
+    return host.attempt(STARLING, "validate", "--restart")
 
 
-def test_released_caller_never_reaches_a_strict_replica(mesh, protocol):
-    old = mesh["old"]
-    service = f"db-{protocol}"
+def assert_restart_is_refused(host):
+    result = validate_restart(host)
+    assert result.returncode != 0 and FIRST_STEP.search(result.stdout + result.stderr), result
 
-    for name in "a", "b":
-        # Without a healthy endpoint, released callers try the unhealthy ones.
-        old.wait_for_endpoints(service, ready=0)
-        mesh["a"].wait_for_endpoints(service, ready=0)
-        assert responders(old, f"{service}.mesh") == {None}
 
-        def reaches_primary(name=name):
-            reached = responders(old, f"{service}.mesh")
-            assert reached <= {name, None}
-            return reached == {name}
+def assert_restart_is_allowed(host):
+    result = validate_restart(host)
+    assert result.returncode == 0, result
 
-        mesh[name].write("/run/primary", "")
-        until(f"all calls reach {name}", reaches_primary)
-        mesh[name].path("/run/primary").unlink()
+
+@pytest.mark.parametrize("release", REFUSED)
+def test_validate_refuses_a_restart_while_an_old_agent_runs(tmp_path, release):
+    with Mesh(tmp_path, ca_binary=released(release)) as mesh:
+        host = mesh.add("a", ["web"], binary=mesh.ca_binary)
+        host.start_agent()
+        assert_restart_is_refused(host)
+
+        host.stop("agent")
+        assert_restart_is_allowed(host)
+
+
+def test_validate_refuses_a_restart_while_an_old_member_is_up(tmp_path):
+    previous = released(PREVIOUS)
+
+    with Mesh(tmp_path, ca_binary=released(REFUSED[-1])) as mesh:
+        host = mesh.add("a", ["web"], binary=previous)
+        laggard = mesh.add("laggard", ["web"], binary=mesh.ca_binary)
+        host.start_agent()
+        assert_restart_is_allowed(host)
+
+        laggard.start_agent()
+        wait_for_members([host, laggard])
+        assert_restart_is_refused(host)
+
+        laggard.stop("agent")
+        until("the laggard is no longer up", lambda: validate_restart(host).returncode == 0)

@@ -1,22 +1,22 @@
-"""Released nodes follow the splits that today's `starling split` writes, and new nodes follow those of released commands."""
+"""Stored splits of all releases keep their meaning, and the previous release follows the splits that today's `starling split` writes."""
 
 import contextlib
 import json
 
 import pytest
 import web
-from mesh import Mesh
-from testnet import ROOT, run, until
-from testnet.installing import INSTALL_TIMEOUT, install_packages
+from mesh import STARLING, Mesh
+from testnet import until
+from testnet.installing import install_packages
+from testnet.releases import PREVIOUS, released
 
-V0_2, V0_3, V0_4 = "eefd3dbb", "ed47b281", "cbb3dd22"
 # Each version runs on the host of that name.
 VERSIONS = "abc"
 NO_VERSION = set()
 
 
 class MixedMesh(Mesh):
-    """Three versions of `web` on new nodes. The hosts `new` and `old` only call them."""
+    """Three versions of `web`. The hosts `new` and `old` only call them."""
 
     def deploy(self, *versions):
         """Leaves exactly these versions with an instance."""
@@ -49,15 +49,15 @@ class MixedMesh(Mesh):
 
 
 @contextlib.contextmanager
-def mixed_mesh(directory, release):
+def mixed_mesh(directory, old_binary, new_binary):
+    """Only the host `old` runs `old_binary`."""
     install_packages("nginx")
-    released = run(ROOT / "tests/compat/released", release, timeout=INSTALL_TIMEOUT).strip()
 
-    with MixedMesh(directory, ca_binary=released) as mesh:
+    with MixedMesh(directory, ca_binary=old_binary) as mesh:
         for version in VERSIONS:
-            web.start_nginx(mesh.add(version, ["web"]), version, 8080)
-        mesh.add("new", [])
-        mesh.add("old", [], binary=released)
+            web.start_nginx(mesh.add(version, ["web"], binary=new_binary), version, 8080)
+        mesh.add("new", [], binary=new_binary)
+        mesh.add("old", [], binary=old_binary)
 
         for host in mesh.hosts.values():
             host.start_agent()
@@ -65,40 +65,36 @@ def mixed_mesh(directory, release):
         yield mesh
 
 
-@pytest.mark.parametrize("release", [V0_2, V0_3, V0_4])
+@pytest.mark.parametrize("signer", ["new", "old"])
 @pytest.mark.parametrize("options", [[], ["--finish"]], ids=["ordinary", "finished"])
-def test_released_caller_follows_a_split(tmp_path, release, options):
-    with mixed_mesh(tmp_path, release) as mesh:
+def test_previous_and_current_release_follow_the_splits_of_each_other(tmp_path, signer, options):
+    with mixed_mesh(tmp_path, released(PREVIOUS), STARLING) as mesh:
         mesh.deploy("a", "b")
         for chosen, retired in "ab", "ba":
-            route = mesh.split("new", f"{chosen}=100%", f"{retired}=0%", *options)
+            route = mesh.split(signer, f"{chosen}=100%", f"{retired}=0%", *options)
             assert "OtherVersions" in route
             assert ("finished-" in route) == bool(options)
-            mesh.expect("old", {chosen})
+            for caller in "new", "old":
+                mesh.expect(caller, {chosen})
 
-        mesh.deploy("a", "b", "c")
-        mesh.expect("new", {"b", "c"} if options else {"b"})
-        mesh.expect("old", {"b"})
-
-        mesh.deploy("a", "c")
-        mesh.expect("new", {"c"})
-        mesh.expect("old", {"c"} if release == V0_4 else NO_VERSION)
-
-        mesh.deploy("a")
-        mesh.expect("new", {"a"} if options else NO_VERSION)
-        mesh.expect("old", NO_VERSION)
+        for running, serving in ("abc", {"b", "c"} if options else {"b"}), ("ac", {"c"}), ("a", {"a"} if options else NO_VERSION):
+            mesh.deploy(*running)
+            for caller in "new", "old":
+                mesh.expect(caller, serving)
 
 
-def test_split_of_a_released_command_keeps_its_meaning_until_it_is_finished(tmp_path):
-    with mixed_mesh(tmp_path, V0_4) as mesh:
-        mesh.split("old", "a=50%", "b=50%")
-        mesh.expect("new", {"a", "b"})
+@pytest.mark.parametrize(("release", "has_other_versions"), [("0.2b", False), ("0.2c", False), ("0.3.0", False), ("0.4.0", True), ("0.5.0", True)])
+def test_stored_split_keeps_its_meaning_until_it_is_finished(tmp_path, release, has_other_versions):
+    binary = released(release)
 
-        mesh.split("old", "a=0%", "b=100%")
-        for running, serving in ("abc", {"b"}), ("ac", {"c"}), ("a", NO_VERSION), ("ab", {"b"}):
+    with mixed_mesh(tmp_path, binary, binary) as mesh:
+        mesh.split("old", "a=50", "b=50")
+        mesh.split("old", "a=0", "b=100")
+        mesh.upgrade_with_full_stop()
+
+        for running, serving in ("abc", {"b"}), ("ac", {"c"} if has_other_versions else NO_VERSION), ("a", NO_VERSION), ("ab", {"b"}):
             mesh.deploy(*running)
             mesh.expect("new", serving)
-            mesh.expect("old", serving)
 
         mesh.split("new", "b=100%", "--finish")
         for running, serving in ("abc", {"b", "c"}), ("ac", {"c"}), ("a", {"a"}):
@@ -106,20 +102,36 @@ def test_split_of_a_released_command_keeps_its_meaning_until_it_is_finished(tmp_
             mesh.expect("new", serving)
 
 
-@pytest.mark.parametrize("release", [V0_3, V0_4])
+def test_stored_split_stays_finished(tmp_path):
+    binary = released("0.5.0")
+
+    with mixed_mesh(tmp_path, binary, binary) as mesh:
+        mesh.deploy("a", "b")
+        mesh.split("old", "a=0%", "b=100%", "--finish")
+        mesh.upgrade_with_full_stop()
+
+        for running, serving in ("abc", {"b", "c"}), ("a", {"a"}):
+            mesh.deploy(*running)
+            mesh.expect("new", serving)
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
 @pytest.mark.parametrize(
     ("edit", "chosen", "banned"),
     [(["a=100%", "b=0%"], "a", "b"), (["b=100%", "c=0%"], "b", "c")],
     ids=["weights", "new-version"],
 )
-def test_edit_by_a_released_command_makes_a_finished_split_ordinary(tmp_path, release, edit, chosen, banned):
-    with mixed_mesh(tmp_path, release) as mesh:
+def test_finished_split_that_an_old_command_has_edited_stays_ordinary(tmp_path, release, edit, chosen, banned):
+    """These commands keep the mark of 0.5.0, whose hash then no longer fits."""
+    with mixed_mesh(tmp_path, released(release), released("0.5.0")) as mesh:
         mesh.deploy("a", "b")
         mesh.split("new", "a=0%", "b=100%", "--finish")
         mesh.deploy("a", "b", "c")
         mesh.expect("new", {"b", "c"})
 
         mesh.split("old", *edit)
+        mesh.upgrade_with_full_stop()
+        mesh.deploy("a", "b", "c")
         mesh.expect("new", {chosen})
 
         mesh.deploy(banned)

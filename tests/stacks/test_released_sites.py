@@ -1,4 +1,4 @@
-"""The public sites that formats 5 and 6 store: the ACME account, certificates, and the owners of names."""
+"""The public sites that releases store: the ACME account, certificates, and the owners of names."""
 
 import sys
 
@@ -6,18 +6,18 @@ import pytest
 from mesh import STARLING, Mesh
 from pebble import Pebble, install_pebble
 from test_public_sites import ECHO, SHOP, configure, register, serial, wait_for_site
-from testnet import ROOT, run, until
-from testnet.installing import INSTALL_TIMEOUT
+from testnet import until
+from testnet.releases import released
 
 
-@pytest.fixture(params=["ed47b281", "cbb3dd22"])
+@pytest.fixture(params=["0.3.0", "0.4.0", "0.5.0"])
 def mesh(request, tmp_path):
     install_pebble()
-    released = run(ROOT / "tests/compat/released", request.param, timeout=INSTALL_TIMEOUT).strip()
+    binary = released(request.param)
 
-    with Mesh(tmp_path, ca_binary=released) as mesh:
+    with Mesh(tmp_path, ca_binary=binary) as mesh:
         mesh.pebble = Pebble(mesh)
-        host = mesh.add("a", ["public", "shop/*"], binary=released)
+        host = mesh.add("a", ["public", "shop/*"], binary=binary)
         configure(host, mesh.pebble.keys_for(host))
         host.start_agent()
         host.start("echo", sys.executable, "-c", ECHO)
@@ -35,8 +35,7 @@ def test_upgraded_ingress_keeps_its_account_certificates_and_owners(mesh):
     # From now on, only the stored owners say that the name belongs to web.shop.
     register(mesh, "rival.shop", SHOP, port=8081)
     host.stop("agent")
-    host.run("mount", "--bind", STARLING, "/run/bin/starling")
-    host.start_agent()
+    host.start_program(STARLING)
 
     until("check names the rival", lambda: "it stays with web.shop" in host.problems("sites"))
     assert serial(pebble, host, SHOP) == certificate

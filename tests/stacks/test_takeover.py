@@ -1,4 +1,4 @@
-"""A host's agent is taken over while it exchanges streams and requests with a host of this or a released version."""
+"""A host's agent is taken over while it exchanges streams and requests with a host of this or the previous release."""
 
 import http.client
 import itertools
@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import web
 from mesh import STARLING, Mesh
-from testnet import MAX_WAIT_SECONDS, ROOT, run, until
-from testnet.installing import INSTALL_TIMEOUT
+from testnet import MAX_WAIT_SECONDS, until
+from testnet.releases import PREVIOUS, released
 
 # GET sends a token every 50 ms. POST prints its path.
 PROGRAM = r"""
@@ -34,10 +34,9 @@ POST_INTERVAL = 0.05
 START_DELAY = 3
 
 
-@pytest.fixture(params=["current", "ed47b281", "cbb3dd22"])
+@pytest.fixture(params=["current", PREVIOUS])
 def mesh(request, tmp_path):
-    is_current = request.param == "current"
-    binary = STARLING if is_current else run(ROOT / "tests/compat/released", request.param, timeout=INSTALL_TIMEOUT).strip()
+    binary = STARLING if request.param == "current" else released(request.param)
 
     with Mesh(tmp_path, ca_binary=binary) as mesh:
         for host in mesh.add("peer", ["peer"], binary=binary), mesh.add("own", ["own"]):

@@ -14,7 +14,7 @@ from .exceptions import KNOWN_PROBLEMS, known_problem
 from .hosts import Revoke
 from .invariants import Declaration, Period, judge_call, merged_period, repeated_runs
 from .journal import Call, Journal, Run
-from .model import HomeState, Model
+from .model import Model
 from .plan import OPERATIONS, PROFILES, Plan, Step, generate, shrink
 from .releases import Canary, Deploy, Finish, KilledCanary, MissCanary, SetWeights, Undo
 from .settling import shares

@@ -8,6 +8,7 @@ import pytest
 from container_hosts import engine_path
 from testnet import ROOT, run
 from testnet.installing import INSTALL_TIMEOUT
+from testnet.releases import COMMITS, PREVIOUS
 
 from .plan import PROFILES, Plan, generate, shrink
 from .trial import Binaries, Trial
@@ -38,7 +39,7 @@ class Runner:
         if option.release:
             self.binaries = Binaries(released(option.release), released(option.release), is_release=True)
         else:
-            self.binaries = Binaries(starling, released((ROOT / "tests/compat/releases.txt").read_text().split()[-1]))
+            self.binaries = Binaries(starling, released(COMMITS[PREVIOUS]))
 
     def start(self, name, plan, is_cancelled):
         self.cancellations.append(is_cancelled)
