@@ -7,14 +7,12 @@ from collections.abc import Iterable
 from functools import cached_property
 from pathlib import Path
 
-from testnet import ROOT, run
-from testnet.installing import INSTALL_TIMEOUT
+from testnet import ROOT, CommandFailed, run, until
 from testnet.machines import Machine, MachineNetwork
+from testnet.releases import COMMITS, PREVIOUS, released
 
 BUILD_ENVIRONMENT = os.environ | {"DPKG_DEB_COMPRESSOR_TYPE": "gzip", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
 BUILD_TIMEOUT = 600
-# The last release whose agent cannot resume connections.
-RELEASE = "373c8abb"
 
 
 class Packages:
@@ -26,17 +24,22 @@ class Packages:
         self.older = with_lower_version(self.current, directory / "older")
 
     @cached_property
-    def released(self) -> Path:
-        """A package with the program, units and scripts of RELEASE."""
-        source = self.directory / "source"
-        run("git", "archive", "--prefix=source/", f"--output={source}.tar", RELEASE, cwd=ROOT)
-        run("tar", "-xf", f"{source}.tar", cwd=self.directory)
+    def previous(self) -> Path:
+        return self.released(PREVIOUS)
+
+    def released(self, name: str) -> Path:
+        """A package with the program, units and scripts of a release."""
+        directory = self.directory / f"release-{name}"
+        directory.mkdir()
+
+        source = directory / "source"
+        run("git", "archive", "--prefix=source/", f"--output={source}.tar", COMMITS[name], cwd=ROOT)
+        run("tar", "-xf", f"{source}.tar", cwd=directory)
         # Listing the licenses would download the crates of that release.
         (source / "deploy/package/notices").write_text("#!/bin/sh\n")
 
-        binary = Path(run(ROOT / "tests/compat/released", RELEASE, timeout=INSTALL_TIMEOUT).strip())
-        package, _ = build(source, binary, source / "out")
-        return with_lower_version(package, self.directory / "released")
+        package, _ = build(source, released(name), source / "out")
+        return with_lower_version(package, directory / "released")
 
 
 def build(source: Path, binary: Path, out: Path) -> list[Path]:
@@ -58,6 +61,23 @@ def install(machine: Machine, package: Path) -> None:
     """apt's installation of a package file."""
     machine.copy(package, "/root/starling.deb")
     machine.shell("DEBIAN_FRONTEND=noninteractive apt-get install -y --allow-downgrades /root/starling.deb")
+
+
+def agent_status(machine: Machine) -> str:
+    """The JSON of the agent itself, because a command drops the fields that it does not know."""
+    return machine.shell("curl --silent --fail --unix-socket /run/starling/admin.sock http://localhost/v1/status")
+
+
+def change_release(machine: Machine, package: Path) -> None:
+    """Installs the package of another release, and waits until its agent runs."""
+
+    def protocol() -> object:
+        # The version may be the same before a release. 0.5.0 reports no protocol number.
+        return json.loads(agent_status(machine)).get("protocol")
+
+    before = protocol()
+    install(machine, package)
+    until(f"{machine.name} runs the other release", lambda: protocol() != before, CommandFailed)
 
 
 def issue(binary: Path, network: MachineNetwork, name: str, services: Iterable[str]) -> None:

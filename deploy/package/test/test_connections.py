@@ -5,7 +5,7 @@ import socket
 from collections import namedtuple
 
 import pytest
-from installation import install, join, paused_connections
+from installation import agent_status, change_release, install, join, paused_connections
 from testnet import MAX_WAIT_SECONDS, ROOT, CommandFailed, until
 
 pytestmark = pytest.mark.sequential
@@ -217,17 +217,32 @@ def test_upgrade_keeps_the_agent_while_the_next_one_could_not_start(network, con
 
 
 @either_agent
-def test_downgrade_resets_the_connection(network, packages, connection, side):
-    install(network[side], packages.released)
-    assert_reset(*connection)
-    network[side].shell("systemctl is-active starling")
+def test_connection_and_stream_survive_a_rollback_and_the_upgrade(network, packages, connection, stream, side):
+    for package in packages.previous, packages.current:
+        change_release(network[side], package)
+        assert_open(*connection)
+        assert_streams(*stream)
 
-    install(network[side], packages.current)
 
+def test_upgrade_is_refused_while_an_old_agent_runs(network, packages, listener, starling):
+    machine = network.add("laggard")
+    install(machine, packages.released("0.4.0"))
+    join(starling, machine, network, ["late"], "")
+    machine.copy(packages.archive, "/root/starling.tar.gz")
+    files = "sha256sum /usr/bin/starling /usr/lib/systemd/system/starling*.service && dpkg-query --show starling"
+    before = machine.shell(files)
+    process = machine.shell(MAIN_PID)
 
-def test_restart_into_a_released_binary_resets_the_connection(network, packages, connection):
-    """Without the package's scripts, nothing stops the unit first."""
-    machine = network["client"]
-    machine.copy(packages.released, "/root/released.deb")
-    machine.shell("cd /root && dpkg-deb --extract released.deb released && mv released/usr/bin/starling /usr/bin && systemctl restart starling")
-    assert_reset(*connection)
+    assert "0.5.0 first" in machine.shell("cd /root && tar xf starling.tar.gz && ! starling-*/install.sh 2>&1")
+    assert machine.shell(MAIN_PID) == process
+
+    # After a refusal, dpkg runs the postinst of 0.4.0, which restarts its agent.
+    with pytest.raises(CommandFailed, match=r"0\.5\.0 first"):
+        install(machine, packages.current)
+    assert machine.shell(files) == before
+    assert '"0.4.0"' in until("the old agent responds", lambda: agent_status(machine), CommandFailed)
+
+    machine.shell("systemctl stop starling")
+    install(machine, packages.current)
+    machine.shell("systemctl start starling")
+    until("the host is a member", lambda: machine.shell("starling endpoints db | grep -w ready"), CommandFailed)

@@ -30,7 +30,7 @@ def client(network, packages, starling):
     for machine in a, b:
         configure_podman(machine)
         machine.shell(START_PODMAN)
-        install(machine, packages.older)
+        install(machine, packages.previous)
         join(starling, machine, network, ["client", "echo"], '[dns]\nvip_range = "240.77.0.0/16"\n')
 
     labels = "--label starling.service=echo --label starling.port=7000 --label starling.protocol=tcp"
@@ -44,12 +44,12 @@ def client(network, packages, starling):
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-def test_connection_survives_a_restart_of_the_agent(network, client, name):
-    network[name].shell("systemctl restart starling")
+def test_connection_survives_an_upgrade_of_agent_and_connector(network, packages, client, name):
+    install(network[name], packages.current)
     assert_echoes(client)
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-def test_connection_survives_an_upgrade_of_agent_and_connector(network, packages, client, name):
-    install(network[name], packages.current)
+def test_connection_survives_a_restart_of_the_agent(network, client, name):
+    network[name].shell("systemctl restart starling")
     assert_echoes(client)

@@ -33,7 +33,7 @@ def digest(lines):
 def machines(network, packages, starling):
     machines = [network.add(name, programs=PROGRAMS) for name in "abc"]
     for machine in machines:
-        install(machine, packages.older)
+        install(machine, packages.previous)
         install_example(machine, "rabbitmq/rabbit.toml")
         join(starling, machine, network, ["db", "rabbit"], DB if machine.name == "a" else "")
     return machines

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from installation import install, issue, join, start
+from installation import change_release, install, issue, join, start
 from testnet import until
 from testnet.machines import Machine, MachineNetwork
 
@@ -234,11 +234,14 @@ def test_access_log_continues_after_rotation(a):
     until("the access log continues", continues)
 
 
-def test_rolling_upgrade_fails_no_request(a, b, c, packages):
+def test_rolling_upgrade_and_rollback_fail_no_request(a, b, c, packages):
+    steps = [(install, packages.current), (change_release, packages.previous), (change_release, packages.current)]
+
     with load(a):
-        for machine in (b, c, a):
-            install(machine, packages.current)
-            machine.shell("starling check --wait --timeout 30s")
+        for change, package in steps:
+            for machine in (b, c, a):
+                change(machine, package)
+                machine.shell("starling check --wait --timeout 30s")
 
 
 def test_systemd_resolved_resolves_mesh_names_and_others(d, network, packages, starling, original_state):
