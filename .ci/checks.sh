@@ -39,9 +39,21 @@ prepare() {
   required_step "optimized build" cargo build --locked --quiet --profile=optimized --bin={starling,starling-{testbed,sim,launcher},shop-orders}
   use_programs optimized
 
-  if [[ " $* " =~ \ (upgrade|operations|kubernetes:upgrade|package:connections|stacks:released|stacks:takeover|stacks:links) ]]; then
-    required_step "released versions" xargs --arg-file=tests/compat/releases.txt --max-args=1 tests/compat/released
-  fi
+  local commit name
+  for commit in $(for name in "$@"; do releases_of "$name"; done | sort -u); do
+    required_step "release $commit" tests/compat/released "$commit"
+  done
+}
+
+# releases_of NAME: the commits of the releases that a check runs. The last one is the previous release, and the others are refused.
+releases_of() {
+  local list=tests/compat/releases.txt
+
+  case $1 in
+    upgrade | stacks:released* | kubernetes:upgrade) cat "$list" ;;
+    stacks:links | package:connections) tail -n 2 "$list" ;;
+    operations | stacks:takeover | package:package | package:containers | package:databases | kubernetes:*) tail -n 1 "$list" ;;
+  esac
 }
 
 check() {

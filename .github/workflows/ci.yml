@@ -20,7 +20,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade test builds the latest release.
+          # The upgrade test builds the previous release.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/run-as-root
