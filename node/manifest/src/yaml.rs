@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
-use serde_saphyr::Spanned;
+use serde_saphyr::{Spanned, TagPolicy};
 
 use starling_config::suggest;
 
@@ -38,7 +38,8 @@ pub(crate) struct FileError {
 /// Parses all documents of a text. Skips empty ones, and flattens lists such as `starling get` prints.
 pub(crate) fn parse(text: &str) -> Result<Vec<Node>, FileError> {
     // Without `strict_booleans`, a service called `on` or `no` would be a boolean.
-    let options = serde_saphyr::options! { with_snippet: false, strict_booleans: true, reject_unsupported_tags: true };
+    let options =
+        serde_saphyr::options! { with_snippet: false, strict_booleans: true, tag_policy: TagPolicy::RejectUnsupported };
     parse_with(text, options)
 }
 
@@ -286,8 +287,8 @@ mod tests {
     }
 
     #[test]
-    fn local_tags_of_standard_types_are_accepted() {
-        let documents = parse("version: !str 2\nport: !int '80'\n").unwrap();
+    fn standard_tags_are_accepted() {
+        let documents = parse("version: !!str 2\nport: !!int '80'\n").unwrap();
         assert_eq!(documents[0].to_value(), serde_json::json!({ "version": "2", "port": 80 }));
     }
 
@@ -304,6 +305,7 @@ mod tests {
             ("a: 1\na: 2\n", 2, "duplicate"),
             ("a: [1\nb: 2\n", 2, ""),
             ("a: !Ref b\n", 1, "tag"),
+            ("a: !str 2\n", 1, "tag"),
         ] {
             let found = parse(text).unwrap_err();
             assert!(found.line == line && found.cause.contains(cause), "{text}: {found:?}");
