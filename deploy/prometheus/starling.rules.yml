@@ -29,7 +29,6 @@ groups:
               "first", "true", "", ""
             )
           )
-      # Older agents have no results, so their status classes stand in.
       - record: starling:request_results:rate5m
         expr: |
           sum by (src, dst, result) (
@@ -40,10 +39,6 @@ groups:
               and count_over_time(starling_request_results_total{direction="outbound"}[5m])
                 < on (job, instance) group_left () max by (job, instance) (count_over_time(starling_ready[5m])),
               "first", "true", "", ""
-            )
-            or on (job, instance) label_replace(
-              label_replace(rate(starling_requests_total{direction="outbound"}[5m]), "result", "served", "", ""),
-              "result", "failed", "status_class", "5xx"
             )
           )
       # Refusals are intended, so they have their own alerts and use no error budget.

@@ -8,6 +8,7 @@ tests:
     input_series:
       - { series: starling_ready, values: 1x70 }
       - { series: 'starling_requests_total{direction="outbound",src="web",dst="orders",status_class="5xx"}', values: 0+60x70 }
+      - { series: 'starling_request_results_total{direction="outbound",src="web",dst="orders",result="failed"}', values: 0+60x70 }
       - { series: 'starling_errors_total{direction="outbound",src="web",dst="orders",error="no-endpoint"}', values: _x68 2700 2700 2700 }
       - { series: 'starling_errors_total{direction="inbound",src="web",dst="orders",error="denied"}', values: 0+1x70 }
       - { series: 'starling_errors_total{direction="outbound",src="web",dst="orders",error="quota"}', values: 0+6x70 }
@@ -74,6 +75,7 @@ tests:
     input_series:
       - { series: starling_ready, values: 1x70 }
       - { series: 'starling_requests_total{direction="outbound",src="web",dst="orders",status_class="5xx"}', values: 0x70 }
+      - { series: 'starling_request_results_total{direction="outbound",src="web",dst="orders",result="failed"}', values: 0x70 }
       - { series: 'starling_errors_total{direction="outbound",src="web",dst="orders",error="no-endpoint"}', values: 2700x70 }
       - { series: 'starling_errors_total{direction="inbound",src="web",dst="orders",error="denied"}', values: 5x70 }
       - { series: 'starling_refused_total{reason="refused"}', values: 5x70 }
@@ -112,8 +114,8 @@ tests:
       - { series: 'starling_endpoints{dst="healthy",instance="new"}', values: 3x5 }
       - { series: 'starling_usable_endpoints{dst="healthy",instance="new"}', values: 1x5 }
       - { series: 'starling_standby_endpoints{dst="healthy",instance="new"}', values: 2x5 }
-      - { series: 'starling_endpoints{dst="healthy",instance="released"}', values: 3x5 }
-      - { series: 'starling_usable_endpoints{dst="healthy",instance="released"}', values: 1x5 }
+      - { series: 'starling_endpoints{dst="healthy",instance="other"}', values: 3x5 }
+      - { series: 'starling_usable_endpoints{dst="healthy",instance="other"}', values: 1x5 }
       - { series: 'starling_endpoints{dst="no-primary",instance="new"}', values: 3x5 }
       - { series: 'starling_usable_endpoints{dst="no-primary",instance="new"}', values: 0x5 }
       - { series: 'starling_standby_endpoints{dst="no-primary",instance="new"}', values: 3x5 }
@@ -126,14 +128,12 @@ tests:
         exp_samples:
           - { labels: '{dst="no-primary"}', value: 1 }
           - { labels: '{dst="no-standby"}', value: 1 }
-  - name: timeouts count as failures, and each agent counts once
+  - name: timeouts count as failures
     interval: 1m
     input_series:
       - { series: 'starling_request_results_total{direction="outbound",dst="orders",instance="new",result="abandoned"}', values: 0+60x10 }
       - { series: 'starling_request_results_total{direction="outbound",dst="orders",instance="new",result="stream"}', values: 0+60x10 }
       - { series: 'starling_requests_total{direction="outbound",dst="orders",instance="new",status_class="4xx"}', values: 0+120x10 }
-      - { series: 'starling_requests_total{direction="outbound",dst="orders",instance="released",status_class="2xx"}', values: 0+60x10 }
-      - { series: 'starling_requests_total{direction="outbound",dst="orders",instance="released",status_class="5xx"}', values: 0+60x10 }
     promql_expr_test:
       - expr: starling:failure_ratio:rate5m
         eval_time: 10m
