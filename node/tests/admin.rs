@@ -88,7 +88,7 @@ fn code_and_stderr(output: &Output) -> (Option<i32>, String) {
 }
 
 #[tokio::test]
-async fn json_output_has_the_released_fields() {
+async fn json_output_has_the_documented_fields() {
     let admin = TestServer::start();
     assert_eq!(
         admin.json(&["members"]).await[0],
@@ -98,11 +98,11 @@ async fn json_output_has_the_released_fields() {
             "load": { "in_flight": 3, "cpu_permille": 250, "overload": 0, "unhealthy": 0 },
         })
     );
-    for (printed, released) in [
+    for (printed, sent) in [
         (admin.json(&["endpoints", "orders"]).await, fake_node::endpoints()),
         (admin.json(&["services"]).await, fake_node::services()),
     ] {
-        for (field, value) in released[0].as_object().unwrap() {
+        for (field, value) in sent[0].as_object().unwrap() {
             assert_eq!(&printed[0][field], value, "{field}");
         }
     }
@@ -115,6 +115,7 @@ async fn json_output_has_the_released_fields() {
     assert_eq!(why["endpoints"][0]["node"], "web-2");
     let status = admin.json(&["status"]).await;
     assert_eq!(status["node"]["name"], "web-1");
+    assert_eq!(status["protocol"], 0, "the fake node sends none, like an agent of 0.5.0");
     assert_eq!(status["members"], serde_json::json!({ "alive": 2, "down": 1 }));
     assert_eq!(status["certificate_expires"], "2100-01-01T00:00:01Z");
     assert_eq!(status.get("not_ready"), None);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use starling_admin::{Client, ClientError, EndpointReport, MemberReport, MemberState};
 use starling_history::{Counts, EndpointId, EventKind, EventReport, HOUR};
-use starling_proto::{MeshName, Port, Protocol, ServiceName, node_list};
+use starling_proto::{MeshName, Port, ServiceName, node_list};
 use starling_routes::Fault;
 
 use self::pool::{Loss, Pool};
@@ -232,7 +232,7 @@ impl BlastRadius {
         let mut by_port: BTreeMap<_, Vec<_>> = pools.keys().map(|port| (*port, Vec::new())).collect();
         by_port.insert(None, instances.iter().collect());
         for further in instances.iter().flat_map(|instance| &instance.further_ports) {
-            let port = Port::new(further.port, further.protocol.unwrap_or(Protocol::Tcp));
+            let port = Port::new(further.port, further.protocol);
             by_port.entry(Some(port)).or_default().push(further);
         }
 
@@ -241,7 +241,7 @@ impl BlastRadius {
         }
     }
 
-    /// Adds the instances of a member that is down. Older agents name only its services.
+    /// Adds the instances of a member that is down. A stored event may name only its services.
     fn add_outage(&mut self, event: &EventReport) {
         let names = if event.instances.is_empty() { &event.services } else { &event.instances };
         for MeshName { service, instance } in names.iter().filter_map(|name| name.parse().ok()) {
@@ -292,12 +292,14 @@ mod tests {
         fault(json!({"between": [{"nodes": nodes}], "partition": true}))
     }
 
-    /// Like an older agent, it names the instance only by its label.
     fn pod(node: &str, name: &str, state: &str) -> EndpointReport {
         let standby = state == "standby";
         let report = json!({
             "node": node, "zone": "", "address": "10.0.0.1:7947", "load": 0, "chosen": false, "why": "",
             "state": if standby { "unhealthy" } else { state }, "standby": standby, "labels": { "pod": name },
+            "instance": starling_proto::InstanceName::default_for(node, Some(name)), "port": 80, "port_name": "",
+            "protocol": "tcp", "accusers": 0, "slow_start": 1.0, "tier": 0, "strict": false, "place": "a",
+            "further_ports": [],
         });
         serde_json::from_value(report).unwrap()
     }

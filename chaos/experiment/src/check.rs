@@ -26,7 +26,7 @@ pub enum CheckResult {
     Error,
     /// The services did not meet the requirement.
     Failed,
-    /// The run has no evidence either way. Released versions know this as a failure, so JSON has a field of its own for it.
+    /// The run has no evidence either way. JSON shows it as a failure, with the field `inconclusive`.
     #[serde(rename(serialize = "failed"))]
     Inconclusive,
     /// The services met the requirement.

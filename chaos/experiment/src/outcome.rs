@@ -56,8 +56,6 @@ pub struct RunOutcome {
     /// Probes with `show`. Their calls appear only if an expectation names them.
     pub(crate) drawn_as_output: Vec<Subject>,
     pub(crate) placement: Placement,
-    /// Members that do not count the calls that a fault of links hits.
-    pub(crate) outdated: Vec<String>,
     pub(crate) nodes: BTreeMap<String, NodeRecord>,
     /// Times for which the series of services lack calls, each with the cause.
     pub(crate) lost: Vec<(Range<u64>, String)>,
@@ -214,22 +212,21 @@ impl RunOutcome {
         }
 
         // A partition also affects a call that stays on its side, because it takes endpoints away.
-        let is_witness = |node: &String| links.is_partition() || (*hits > 0 && self.outdated.contains(node));
-        for (node, record) in self.nodes.iter().filter(|(node, _)| is_witness(node)) {
-            for (service, active) in &record.activity {
-                if active.iter().any(|active| is_during(active, period))
-                    && self.placement.is_across(links, node, service)
-                {
-                    return Ok(format!("hits: {hits}; {node} called {service}, which has instances on the other side"));
+        if links.is_partition() {
+            for (node, record) in &self.nodes {
+                for (service, active) in &record.activity {
+                    if active.iter().any(|active| is_during(active, period))
+                        && self.placement.is_across(links, node, service)
+                    {
+                        return Ok(format!(
+                            "hits: {hits}; {node} called {service}, which has instances on the other side"
+                        ));
+                    }
                 }
             }
         }
 
-        let outdated = match &self.outdated[..] {
-            [] => String::new(),
-            nodes => format!("; {} run a version that does not count such hits", nodes.join(", ")),
-        };
-        Err(format!("the fault hit nothing of programs, only {hits} packets of the mesh itself, {REMEDY}{outdated}"))
+        Err(format!("the fault hit nothing of programs, only {hits} packets of the mesh itself, {REMEDY}"))
     }
 
     /// A time as seconds since the start of the run.

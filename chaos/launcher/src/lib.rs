@@ -6,7 +6,7 @@
 //!
 //! A [`Net`] has [`Host`]s in network namespaces on one bridge. The namespaces have no names, so runs do not collide.
 //!
-//! The launcher uses only the command line and the admin API of `starling`, so it also works with released versions.
+//! The launcher uses only the command line and the admin API of `starling`, so it also works with other releases.
 
 mod config;
 pub mod demo;

@@ -65,7 +65,7 @@ pub enum ClientError {
     /// The response exceeds the limit.
     #[error("the response of the agent exceeds the limit of {} MiB", MAX_RESPONSE >> 20)]
     TooLarge,
-    /// The requested object or route does not exist.
+    /// The requested object does not exist.
     #[error("{}", .0.error)]
     NotFound(ErrorResponse),
     /// The agent returned an error.
@@ -79,8 +79,8 @@ pub enum ClientError {
     /// Other nodes can only be read.
     #[error("{0} can only be read from here")]
     ReadOnly(String),
-    /// The response is not one of an agent of this version.
-    #[error("the response at {} is not from an agent: {reason}", path.display())]
+    /// The response comes from another program, or from an agent of an incompatible release.
+    #[error("cannot read the response of the agent at {}: {reason}", path.display())]
     Malformed {
         /// The socket.
         path: PathBuf,
@@ -165,17 +165,17 @@ impl Client {
         self.get("/v1/services").await
     }
 
-    /// Like [`Self::services`], but also with the services that only a route defines. Older agents omit those.
+    /// Like [`Self::services`], but also with the services that only a route defines.
     pub async fn services_with_routed(&self) -> Result<Vec<ServiceReport>, ClientError> {
         self.get("/v1/services?routed=true").await
     }
 
-    /// All ports of all instances. Older agents respond with [`ClientError::NotFound`].
+    /// All ports of all instances.
     pub async fn ports(&self) -> Result<Vec<InstancePortReport>, ClientError> {
         self.get("/v1/ports").await
     }
 
-    /// The pods that are served at all their ports. Older agents respond with [`ClientError::NotFound`].
+    /// The pods that are served at all their ports.
     pub async fn pods(&self) -> Result<Vec<PodReport>, ClientError> {
         self.get("/v1/pods").await
     }
@@ -200,12 +200,9 @@ impl Client {
         self.get("/v1/check").await
     }
 
-    /// The members of the agent's last run that have not returned since its start. Released agents report none.
+    /// The members of the agent's last run that have not returned since its start.
     pub async fn missing_members(&self) -> Result<Vec<MissingMemberReport>, ClientError> {
-        match self.get("/v1/members/missing").await {
-            Err(ClientError::NotFound(_)) => Ok(Vec::new()),
-            missing => missing,
-        }
+        self.get("/v1/members/missing").await
     }
 
     /// Announces that a down member will not return. It then counts as left, or with `prune` is removed from the list.
@@ -244,17 +241,16 @@ impl Client {
     }
 
     /// Creates the key of an enroller on this node, unless it has one. The key has no rights until the `Mesh` document names it.
-    /// Older agents respond with [`ClientError::NotFound`].
     pub async fn prepare_enroller(&self) -> Result<EnrollerReport, ClientError> {
         self.request(Method::POST, "/v1/identity/enroller", Bytes::new()).await
     }
 
-    /// The gaps in the mesh's protection on this host. Older agents respond with [`ClientError::NotFound`].
+    /// The gaps in the mesh's protection on this host.
     pub async fn exposure(&self) -> Result<ExposureReport, ClientError> {
         self.get("/v1/exposure").await
     }
 
-    /// The homes of the services, and their held instances. Older agents respond with [`ClientError::NotFound`].
+    /// The homes of the services, and their held instances.
     pub async fn homes(&self) -> Result<Vec<HomeReport>, ClientError> {
         self.get("/v1/homes").await
     }

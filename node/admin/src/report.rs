@@ -1,5 +1,5 @@
 //! Reports on the node, its members, services and traffic, and the messages that request them from another node. Their
-//! JSON fields are a released interface.
+//! JSON fields are a public interface.
 
 pub(crate) mod direct;
 pub(crate) mod exposure;
@@ -35,6 +35,9 @@ fn seconds<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::E
 pub struct StatusReport {
     /// This node.
     pub node: NodeReport,
+    /// The agent's [protocol number](starling_proto::release::PROTOCOL); 0 from an agent of 0.5.0.
+    #[serde(default)]
+    pub protocol: u32,
     /// Trust domain of the mesh.
     pub mesh: String,
     /// Boot generation of the node.
@@ -55,7 +58,6 @@ pub struct StatusReport {
     /// Gossip's counters by name.
     pub gossip: BTreeMap<String, u64>,
     /// Connections between nodes.
-    #[serde(default)]
     pub hop: HopReport,
     /// QUIC's counters by name.
     pub quic: BTreeMap<String, u64>,
@@ -64,13 +66,14 @@ pub struct StatusReport {
     /// Expiry of the certificate.
     #[serde(serialize_with = "seconds")]
     pub certificate_expires: Timestamp,
-    /// All ports that the agent holds. `None` up to version 0.4.0.
+    /// All ports that the agent holds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<Vec<u16>>,
     /// Earlier processes of this node that finish their open calls, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired: Vec<RetiredReport>,
 }
+starling_proto::until_protocol!(6, "delete `serde(default)` of `StatusReport::protocol`");
 
 /// A process from which a later one has taken over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,14 +161,9 @@ pub struct MemberReport {
     pub since: Timestamp,
     /// Software version.
     pub version: String,
-    /// The member's version cannot read a quota with `overrides`, `burst` or `headers`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_quota_plans: bool,
     /// The member's last reported load.
-    #[serde(default)]
     pub load: LoadReport,
     /// The member is up but flapping, and only used if no other endpoint can serve.
-    #[serde(default)]
     pub flaky: bool,
     /// Whether it is the reporting node.
     pub this: bool,
@@ -260,13 +258,10 @@ pub struct RouteStatReport {
     /// Retries since the node started.
     pub retries: u64,
     /// TCP connections and UDP flows since the node started.
-    #[serde(default)]
     pub connections: u64,
     /// TCP connections and UDP flows that are open now.
-    #[serde(default)]
     pub open_connections: u64,
     /// Counts of the last minutes.
-    #[serde(default)]
     pub recent: RecentReport,
 }
 
@@ -282,7 +277,6 @@ pub struct RecentReport {
     /// Number of retries.
     pub retries: u64,
     /// New TCP connections and UDP flows.
-    #[serde(default)]
     pub connections: u64,
 }
 
@@ -334,7 +328,7 @@ pub struct CallsReport {
     pub incomplete: bool,
     /// The calls. Paths that differ only in numbers and ids count as one.
     pub calls: Vec<CallReport>,
-    /// Connections to pods around the mesh. Older agents do not record them.
+    /// Connections to pods around the mesh.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct: Option<DirectCallsReport>,
 }
@@ -370,8 +364,7 @@ pub struct ReloadReport {
     pub changes: Vec<ChangeReport>,
     /// Keys whose new values only a restart of the agent applies.
     pub restart: Vec<String>,
-    /// Valid but suspicious settings, as `starling validate` shows them. Older agents send none.
-    #[serde(default)]
+    /// Valid but suspicious settings, as `starling validate` shows them.
     pub warnings: Vec<String>,
 }
 
@@ -510,7 +503,7 @@ pub enum RemoteError {
     /// No member that is up has this name or id.
     #[error("no member that is up is called '{0}'")]
     Unknown(String),
-    /// The node refuses the request, or lacks the route.
+    /// The node refuses the request.
     #[error("{node}: {reason}")]
     Refused {
         /// Name of the node.

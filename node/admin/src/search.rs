@@ -17,11 +17,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_documents::VERSION_PATHS_PATH;
 use starling_history::{
-    Dimension, HOUR, MemberState, Missing, MissingReason, NO_BREAKDOWNS, NodeBreakdown, Span, SpanKind, StatusPattern,
-    VersionPaths,
+    Dimension, HOUR, MemberState, Missing, MissingReason, NodeBreakdown, Span, SpanKind, StatusPattern, VersionPaths,
 };
 use starling_logs::{Level, Position};
-use starling_proto::{NO_HISTORY, ServiceName};
+use starling_proto::ServiceName;
 use tokio::time::Instant;
 
 pub use self::continuation::Continuation;
@@ -160,9 +159,8 @@ pub struct LogLine {
     pub text: String,
     /// Trace id of its request.
     pub trace_id: Option<String>,
-    /// Identifies the line on its host. Released nodes send none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub position: Option<Position>,
+    /// Identifies the line on its host.
+    pub position: Position,
     /// The line is included because it is near a match.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub context: bool,
@@ -179,13 +177,12 @@ pub struct Found<T> {
     pub cursor: String,
     /// A limit of number or time was reached: there may be older results.
     pub incomplete: bool,
-    /// With `incomplete`: the highest position that is left to search. Released nodes send none.
+    /// With `incomplete`: the highest position that is left to search.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at: Option<Position>,
     /// With `after`: requests or lines that the reader was too slow for.
     pub missed: u64,
     /// Why lines may be missing, such as a log that the agent may not read.
-    #[serde(default)]
     pub problems: Vec<ErrorResponse>,
 }
 
@@ -264,7 +261,6 @@ struct NodeItems<T> {
     items: Vec<T>,
     /// The time by which its clock is behind; zero within the tolerance.
     offset: SignedDuration,
-    incomplete: bool,
     stopped_at: Option<Position>,
 }
 
@@ -335,10 +331,6 @@ impl MeshSearch {
         for NodeItems { name, items, .. } in nodes {
             found.items.extend(items.into_iter().map(|table| (name.clone(), table)));
         }
-
-        for missing in found.missing.iter_mut().filter(|missing| missing.reason.as_str() == NO_HISTORY) {
-            missing.reason = NO_BREAKDOWNS.into();
-        }
         Ok(found)
     }
 
@@ -395,7 +387,6 @@ impl MeshSearch {
                 name: node.clone(),
                 items: found.items,
                 offset: if offset.unsigned_abs() > CLOCK_TOLERANCE + elapsed { offset } else { SignedDuration::ZERO },
-                incomplete: found.incomplete,
                 stopped_at: found.stopped_at,
             });
 
@@ -445,8 +436,6 @@ fn all_or(only: Option<&str>) -> impl Fn(&str) -> bool {
 /// Why a node was not searched, without its name.
 fn reason(error: ClientError, prefix: &str) -> String {
     match error {
-        // The response of a released node that lacks the route.
-        ClientError::NotFound(response) if response.error.starts_with("nothing is at") => NO_HISTORY.to_owned(),
         ClientError::Refused { response, .. } => response.error.trim_start_matches(prefix).to_owned(),
         other => other.to_string(),
     }

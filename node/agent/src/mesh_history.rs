@@ -112,9 +112,8 @@ impl MeshHistory {
         report.links = links();
         report.ejections = self.ejections(&report.routes);
 
-        // Older nodes keep only the last entry of each service, which should be a default port.
         let endpoints = proxy.inbound.services.all();
-        let instances = endpoints.iter().rev().map(|endpoint| self.state.recorder.report_endpoint(endpoint, query));
+        let instances = endpoints.iter().map(|endpoint| self.state.recorder.report_endpoint(endpoint, query));
         Report { instances: instances.collect(), certificate_problem: self.certificate_problem(), ..report }
     }
 

@@ -21,7 +21,7 @@ use crate::watchdog::{Watchdog, WatchdogCounts};
 /// Maximum number of document kinds with their own gauge.
 const MAX_DOCUMENT_KINDS: usize = 16;
 
-/// Counters since the start, by their released names.
+/// Counters since the start, by their public names.
 pub(crate) fn gossip_counters(status: &Status) -> BTreeMap<String, u64> {
     let counts = serde_json::to_value(&status.counts).unwrap_or_default();
     let fields = counts.as_object().into_iter().flatten();

@@ -160,7 +160,6 @@ fn add_backends(
         let backends = table.service(parent).map_or_default(|routes| routes.other_backends(parent));
         for node in backends.into_iter().flat_map(|backend| nodes_of(view, backend)) {
             if let Some(member) = members.get_mut(&node.id)
-                && node.protects_routes()
                 && may_run(proxy, node, parent)
                 && member.offers.insert(parent.clone())
                 && node.id == view.this

@@ -186,7 +186,7 @@ pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
         documents: if part == DocumentsPart::All { in_effect(&store) } else { Vec::new() },
         signed: if matches!(part, DocumentsPart::All | DocumentsPart::Signed) { signed() } else { Vec::new() },
         behind: names(&|member| member.may_lack_documents(store.hash())),
-        unsupported: names(&|member| member.state.is_up() && member.documents == Some(0)),
+        unsupported: Vec::new(),
         unreachable: names(&|member| member.state == GossipState::Down),
         trials: trials(state, &store),
     }

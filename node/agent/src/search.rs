@@ -16,7 +16,8 @@ use crate::state::State;
 
 /// Maximum time of a search in the requests.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
-/// A stored block of traces without a label has only the time of saving. Its requests ended up to this many milliseconds earlier.
+/// In stored data before 0.5.0, a block of traces has only the time of saving.
+/// Its requests ended up to this many milliseconds earlier.
 const MAX_SAVE_DELAY: u64 = 60_000;
 
 pub(crate) fn requests(state: &State, query: RequestsQuery) -> Found<Span> {
@@ -136,7 +137,7 @@ fn program_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds)
             level: line.level,
             text: line.text,
             trace_id: line.trace,
-            position: Some(position),
+            position,
             context,
         }));
     }
@@ -280,7 +281,7 @@ fn access_line(position: Position, span: Span) -> LogLine {
         node: span.node,
         service: span.destination,
         trace_id: span.trace_id,
-        position: Some(position),
+        position,
         context: false,
     }
 }

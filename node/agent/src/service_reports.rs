@@ -138,7 +138,7 @@ fn ports(state: &State, service: &Arc<Cluster>, targets: &Targets<'_>) -> Vec<Po
             siblings: Vec::new(),
         });
 
-        // Older nodes publish no port names.
+        // Some instances may leave the port without a name.
         if port.name.is_empty() {
             port.name.push_str(&own.port_name);
         }
@@ -248,15 +248,15 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         slow_start,
         tier: endpoint.tier,
         labels: endpoint.labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
-        instance: endpoint.instance.to_string(),
+        instance: endpoint.instance.clone(),
         port: endpoint.port,
         port_name: endpoint.port_name.to_string(),
-        protocol: Some(endpoint.protocol),
+        protocol: endpoint.protocol,
         target: endpoint.target,
         strict: endpoint.is_strict() && !endpoint.is_held(),
         standby: endpoint.is_standby(),
         place: Some(endpoint.place()),
-        knows_homes: endpoint.home.is_some(),
+        knows_homes: true,
         further_ports: Vec::new(),
     }
 }

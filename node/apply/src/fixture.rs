@@ -1,6 +1,7 @@
 //! A mesh for unit tests: signed documents, and instances of the service `orders`.
 
 use serde_json::{Value, json};
+use starling_admin::EndpointReport;
 use starling_documents::{Author, ChangeOptions, ChangeOutcome, Document, Signer, Store};
 use starling_identity::SigningKey;
 use starling_manifest::Manifest;
@@ -42,14 +43,21 @@ pub(crate) fn apply(store: &Store, document: &Value, options: &ChangeOptions) ->
     }
 }
 
+/// A ready instance on the node `a`.
+pub(crate) fn ready_endpoint() -> EndpointReport {
+    let report = json!({
+        "node": "a", "zone": "", "address": "127.0.0.1:7947", "state": "ready", "load": 0, "chosen": true,
+        "why": "checked", "accusers": 0, "slow_start": 1.0, "tier": 0, "labels": {}, "instance": "a", "port": PORT,
+        "port_name": "", "protocol": "http", "strict": false, "standby": false, "place": "a", "further_ports": [],
+    });
+    serde_json::from_value(report).unwrap()
+}
+
 /// One ready instance of each version.
 pub(crate) fn instances(versions: &[&str]) -> Instances {
-    let endpoint = |version| {
-        let report = json!({
-            "node": "a", "zone": "", "address": "127.0.0.1:7947", "state": "ready", "load": 0, "chosen": true,
-            "why": "checked", "labels": {"version": version},
-        });
-        serde_json::from_value(report).unwrap()
+    let endpoint = |version: &&str| EndpointReport {
+        labels: [("version".to_owned(), (*version).to_owned())].into(),
+        ..ready_endpoint()
     };
     let port = ServedPort { service: orders(), number: PORT, protocol: Protocol::Http, further_name: None };
 

@@ -5,15 +5,13 @@ use std::collections::BTreeSet;
 use starling_admin::{EndpointReport, EndpointState};
 use starling_documents::{Document, HOME_KIND, HomeDocument, Refusal, RefusalKind, Store};
 use starling_proto::{
-    CONTAINER_LABEL, HELD_TCP_LABEL, Home, Place, Protocol, REPLICATED_LABEL, VOLUMES_LABEL, clock, nearest, node_list,
+    CONTAINER_LABEL, HELD_TCP_LABEL, Home, Place, REPLICATED_LABEL, VOLUMES_LABEL, clock, nearest, node_list,
 };
 
-/// Refuses a home that would fail calls, or that some instances would ignore.
+/// Refuses a home that would fail calls.
 ///
 /// `endpoints` are those of the home's service, and empty if the mesh does not know it.
 pub fn check_home(home: &HomeDocument, endpoints: &[EndpointReport]) -> Result<(), Refusal> {
-    check_versions(home, endpoints)?;
-
     let Home::Places(places) = &home.home else { return Ok(()) };
     let offered: BTreeSet<&Place> = endpoints.iter().filter_map(|endpoint| endpoint.place.as_ref()).collect();
     if let Some(empty) = places.iter().find(|place| !offered.iter().any(|other| place.matches(other))) {
@@ -41,7 +39,7 @@ pub fn check_home(home: &HomeDocument, endpoints: &[EndpointReport]) -> Result<(
 /// Whether a host has containers with separate volumes, or a container beside another program.
 fn has_separate_copies(place: &Place, endpoints: &[EndpointReport]) -> bool {
     let may_have_own_data = |endpoint: &&EndpointReport| {
-        let is_opaque = endpoint.all_ports().any(|port| port.protocol.is_some_and(Protocol::may_be_opaque));
+        let is_opaque = endpoint.all_ports().any(|port| port.protocol.may_be_opaque());
         let is_exempt = endpoint.strict || endpoint.labels.contains_key(REPLICATED_LABEL);
         is_opaque && !is_exempt && endpoint.state != EndpointState::Draining
     };
@@ -50,23 +48,6 @@ fn has_separate_copies(place: &Place, endpoints: &[EndpointReport]) -> bool {
     let data: BTreeSet<_> =
         copies.map(|copy| (copy.labels.contains_key(CONTAINER_LABEL), copy.labels.get(VOLUMES_LABEL))).collect();
     data.len() > 1
-}
-
-fn check_versions(home: &HomeDocument, endpoints: &[EndpointReport]) -> Result<(), Refusal> {
-    let service = &home.service;
-    if endpoints.iter().any(|endpoint| endpoint.place.is_none()) {
-        let message = format!("{service}: this agent runs a version that ignores homes");
-        return Err(Refusal::new(RefusalKind::Denied, message, "upgrade it first"));
-    }
-
-    let older: BTreeSet<&str> =
-        endpoints.iter().filter(|endpoint| !endpoint.knows_homes).map(|endpoint| endpoint.node.as_str()).collect();
-    if older.is_empty() {
-        return Ok(());
-    }
-
-    let message = format!("{service} has instances on nodes whose version ignores homes: {}", node_list(older));
-    Err(Refusal::new(RefusalKind::Denied, message, "upgrade those nodes first"))
 }
 
 fn refuse_empty_place(home: &HomeDocument, place: &Place, offered: &BTreeSet<&Place>) -> Refusal {
@@ -132,11 +113,9 @@ pub fn changed_homes(present: &Store, signed: &[Document]) -> Vec<HomeDocument> 
 }
 
 /// The places that do not follow a home yet: an instance inside it is held, or one outside it is not.
-///
-/// Nodes whose version ignores homes never follow it, and are left out.
 pub fn unsettled_places<'e>(home: &Home, endpoints: &'e [EndpointReport]) -> BTreeSet<&'e Place> {
     let mut unsettled = BTreeSet::new();
-    for endpoint in endpoints.iter().filter(|endpoint| endpoint.knows_homes) {
+    for endpoint in endpoints {
         let Some(place) = &endpoint.place else { continue };
 
         let is_served = !endpoint.is_held() && !endpoint.labels.contains_key(HELD_TCP_LABEL);
@@ -150,20 +129,15 @@ pub fn unsettled_places<'e>(home: &Home, endpoints: &'e [EndpointReport]) -> BTr
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use starling_documents::ChangeOptions;
     use starling_manifest::to_manifest;
-    use starling_proto::{HELD_LABEL, joined};
+    use starling_proto::{HELD_LABEL, Protocol, joined};
 
     use super::*;
-    use crate::fixture::{apply, orders, store};
+    use crate::fixture::{apply, orders, ready_endpoint, store};
 
     fn endpoint(place: &str) -> EndpointReport {
-        let report = json!({
-            "node": place, "zone": "", "address": "127.0.0.1:7947", "state": "ready", "load": 0, "chosen": true,
-            "why": "", "labels": {}, "place": place, "knows_homes": true,
-        });
-        serde_json::from_value(report).unwrap()
+        EndpointReport { node: place.to_owned(), place: Some(place.parse().unwrap()), ..ready_endpoint() }
     }
 
     fn labelled(place: &str, label: &str) -> EndpointReport {
@@ -207,7 +181,7 @@ mod tests {
     #[test]
     fn host_with_two_separate_copies_is_refused() {
         let copy = |protocol, labels: &[(&str, &str)]| EndpointReport {
-            protocol: Some(protocol),
+            protocol,
             labels: labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
             ..endpoint("a")
         };
@@ -222,20 +196,6 @@ mod tests {
         ] {
             let endpoints = [container("first"), other];
             assert_eq!(check_home(&home(&["a"]), &endpoints).is_err(), is_refused, "{endpoints:?}");
-        }
-    }
-
-    #[test]
-    fn service_on_an_older_node_or_seen_by_an_older_agent_is_refused() {
-        let older_node = EndpointReport { knows_homes: false, ..endpoint("b") };
-        let from_older_agent = EndpointReport { place: None, ..older_node.clone() };
-
-        for home in [home(&["a"]), home(&[])] {
-            let refusal = check_home(&home, &[endpoint("a"), older_node.clone()]).unwrap_err();
-            assert_eq!(refusal.message, "orders has instances on nodes whose version ignores homes: b");
-
-            let refusal = check_home(&home, std::slice::from_ref(&from_older_agent)).unwrap_err();
-            assert_eq!(refusal.message, "orders: this agent runs a version that ignores homes");
         }
     }
 
@@ -284,15 +244,10 @@ mod tests {
 
     #[test]
     fn home_is_settled_when_exactly_its_instances_serve() {
-        let endpoints = [
-            endpoint("serves"),
-            labelled("held", HELD_LABEL),
-            labelled("held-tcp", HELD_TCP_LABEL),
-            EndpointReport { knows_homes: false, ..labelled("older", HELD_LABEL) },
-        ];
+        let endpoints = [endpoint("serves"), labelled("held", HELD_LABEL), labelled("held-tcp", HELD_TCP_LABEL)];
         let unsettled = |places: &[&str]| joined(unsettled_places(&home(places).home, &endpoints));
 
-        assert_eq!(unsettled(&["serves", "older"]), "held-tcp");
+        assert_eq!(unsettled(&["serves"]), "held-tcp");
         assert_eq!(unsettled(&["held"]), "held, held-tcp, serves");
         assert_eq!(unsettled(&[]), "held, held-tcp");
     }

@@ -28,7 +28,7 @@ pub use instances::{BackendReport, Instances};
 pub use losses::{check_replacements, losses, refuse_removal};
 pub use preview::{authorizer, check_rights, table_of};
 pub use publish::{PublishError, merge_checked, publish, send};
-pub use route_change::{MemberVersions, RouteChange, Surprise, is_running};
+pub use route_change::{RouteChange, Surprise, is_running};
 pub use route_effect::{destination, parent_port, share};
 pub use split::{Assignment, Split, Unweighted};
 pub use stores::{check_mesh, present, read_signed, store_of, store_of_file, store_with_trials, verified_documents};

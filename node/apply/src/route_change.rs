@@ -7,16 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_admin::Client;
 use starling_documents::{Document, DocumentName, Refusal, Store, TrialDocument};
-use starling_proto::{Finding, Severity, clock, node_list};
-use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Route, RouteTable, Rule};
+use starling_proto::{Finding, clock};
+use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, Route, RouteTable};
 
 use crate::instances::Instances;
 use crate::preview::table_of;
 use crate::publish::merge_checked;
 use crate::route_effect::{RouteEffect, Scope};
-
-/// Maximum number of queries for the versions of the members, while some do not respond.
-const MAX_MEMBER_QUERIES: usize = 3;
 
 /// The routes of a mesh before and after a command.
 #[derive(Default)]
@@ -37,19 +34,12 @@ pub struct RouteChange {
     pub instances: Instances,
 }
 
-/// A difference between what a route says and what its requests would get.
+/// A difference between what a route says and what its requests would get. A change with one needs `--force`.
 pub struct Surprise<'c> {
     /// The changed route.
     pub route: &'c DocumentName,
     /// The difference, at a key of the route.
     pub finding: Finding,
-}
-
-impl Surprise<'_> {
-    /// Whether the change needs `--force`.
-    pub fn is_blocking(&self) -> bool {
-        self.finding.severity == Severity::Error
-    }
 }
 
 impl RouteChange {
@@ -144,13 +134,7 @@ impl RouteChange {
     /// The differences between what the changed routes say and what they would do.
     ///
     /// A difference that existed before the change is left out, unless it is in the rule with the index `intended`.
-    pub async fn surprises(&self, client: &Client, intended: Option<usize>) -> Vec<Surprise<'_>> {
-        let needs_members = self.routes().any(|route| self.newer_feature(route).is_some());
-        let members = if needs_members { MemberVersions::load(client).await } else { None };
-        self.surprises_with(&members.unwrap_or_default().older, intended)
-    }
-
-    fn surprises_with(&self, older_members: &[String], intended: Option<usize>) -> Vec<Surprise<'_>> {
+    pub fn surprises(&self, intended: Option<usize>) -> Vec<Surprise<'_>> {
         let mut found = Vec::new();
         for route in self.routes() {
             let surprise = |finding| Surprise { route: &route.name, finding };
@@ -165,34 +149,8 @@ impl RouteChange {
 
             let in_vain = previous.map(|previous| self.effect(&self.after).raised_in_vain(route, previous));
             found.extend(in_vain.into_iter().flatten().map(surprise));
-
-            if !older_members.is_empty()
-                && let Some((key, result)) = self.newer_feature(route)
-            {
-                let cause = format!("{} run an older version, and would {result}", node_list(older_members));
-                // A member that ignores the route already must not block its rollback.
-                let was_ignored = route.keeps_version && previous.is_some_and(|previous| previous.keeps_version);
-                let severity = if was_ignored { Severity::Warning } else { Severity::Error };
-                found.push(surprise(Finding::new(severity, cause).at(key).with_hint("upgrade them first")));
-            }
         }
         found
-    }
-
-    /// The key of a route that members of an older version would apply differently, and what they would do.
-    fn newer_feature(&self, route: &Route) -> Option<(String, String)> {
-        if route.keeps_version {
-            return Some((format!("metadata.annotations.{KEEP_VERSION}"), "ignore the route".to_owned()));
-        }
-
-        let mut backends = route.rules.iter().flat_map(Rule::destinations).filter(|backend| backend.weight > 0);
-        let renamed = backends.find(|backend| {
-            route.parents.iter().any(|parent| {
-                let label = self.instances.backend(&parent.service, 0, backend, 0.0).version;
-                label.is_some() && label.as_deref() != backend.version_label(&parent.service)
-            })
-        });
-        renamed.map(|backend| (backend.key.clone(), format!("find no instance of {backend}")))
     }
 
     /// Where the requests for the affected services go, one line for each rule.
@@ -227,31 +185,6 @@ impl RouteChange {
     pub fn same_affinity(&self, route: &Route) -> Vec<&DocumentName> {
         let others = self.after.routes().filter(|other| other.name != route.name && other.affinity.is_some());
         others.filter(|other| other.affinity == route.affinity).map(|other| &other.name).collect()
-    }
-}
-
-/// Which members apply routes as this program does.
-#[derive(Default)]
-pub struct MemberVersions {
-    /// Members that read routes, but neither `starling.mesh/keep-version` nor versions such as `1.4.2`.
-    pub older: Vec<String>,
-    /// Members that do not respond.
-    pub unknown: Vec<String>,
-}
-
-impl MemberVersions {
-    /// Queries the members through the agent; `None` without an agent.
-    pub async fn load(client: &Client) -> Option<Self> {
-        let mut report = client.mesh_faults().await.ok()?;
-        for _ in 1..MAX_MEMBER_QUERIES {
-            if !report.missing.is_empty() {
-                report = client.mesh_faults().await.ok()?;
-            }
-        }
-
-        // `keeping_versions` lists the members that support these features, so the older members remain.
-        report.members.retain(|member| !report.keeping_versions.contains(member));
-        Some(Self { older: report.members, unknown: report.missing.into_iter().map(|missing| missing.node).collect() })
     }
 }
 

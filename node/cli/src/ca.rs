@@ -15,7 +15,6 @@ use clap::{Args, Subcommand};
 use jiff::{Timestamp, Unit};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
-use starling_admin::ClientError;
 use starling_apply::{store_of, verified_documents};
 use starling_config::{default, suggest};
 use starling_documents::Store;
@@ -259,14 +258,7 @@ async fn promote(global: &Global, arguments: EnrollerArguments) -> Result<(), Fa
     let documents = known.read(global, administrator.trust_domain()).await?;
     crate::removal::refuse_pending(global, &administrator, &documents).await?;
 
-    let report = client.prepare_enroller().await.map_err(|error| match error {
-        ClientError::NotFound(_) => {
-            let hint = "upgrade it, or write an identity with --name and --out";
-            Failure::new(Exit::Failed, format!("the agent of {} is too old to become an enroller", node.name), hint)
-        }
-        error => error.into(),
-    })?;
-
+    let report = client.prepare_enroller().await?;
     let certificate = BASE64_STANDARD.decode(report.certificate).map_err(Failure::failed)?;
     let request = Promotion { name: node.name, gossip_key: report.gossip_key, certificate, services, lifetime, force };
     let change = ca::promote(&administrator, &request, documents)?;

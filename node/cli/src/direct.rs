@@ -38,24 +38,12 @@ pub(crate) fn last_seen(call: &DirectCallReport) -> String {
 /// Keeps the latest report of each caller and port, and warns of nodes that may have missed some.
 pub(crate) fn merge(reports: &[(String, CallsReport)]) -> Vec<DirectCallReport> {
     let mut calls = Vec::new();
-
-    // Nodes in a cluster whose version does not record direct callers.
-    let mut older = Vec::new();
     for (node, report) in reports {
-        match &report.direct {
-            Some(direct) => {
-                calls.extend(direct.calls.iter().cloned());
-                if direct.incomplete {
-                    output::report(&Finding::warning(format!("{node} could not record all direct callers")));
-                }
-            }
-            None if node.ends_with(POD_SUFFIX) => older.push(node.as_str()),
-            None => {}
+        let Some(direct) = &report.direct else { continue };
+        calls.extend(direct.calls.iter().cloned());
+        if direct.incomplete {
+            output::report(&Finding::warning(format!("{node} could not record all direct callers")));
         }
-    }
-    if !older.is_empty() {
-        let message = format!("the version of {} does not record direct callers", short_list(&older, MAX_NAMES));
-        output::report(&Finding::warning(message));
     }
 
     let key = |call: &DirectCallReport| (call.dst.clone(), call.port, call.protocol.clone(), call.address);

@@ -9,6 +9,7 @@ use starling_config::{ConfigError, without_secrets};
 use starling_documents::{Refusal, RefusalKind};
 use starling_identity::ca::CaError;
 use starling_proto::Finding;
+use starling_proto::release::PREVIOUS_RELEASE;
 
 use crate::output::{counted, format_finding, sanitize};
 
@@ -118,7 +119,10 @@ impl From<ClientError> for Failure {
             ClientError::ReadOnly(_) => Self::new(Exit::Denied, message, "run it on that host"),
             ClientError::TooLarge => Self::new(Exit::Failed, message, "ask for one service, or for a shorter time"),
             ClientError::Malformed { .. } => {
-                Self::new(Exit::Failed, message, "are the agent and this program of the same version?")
+                let hint = format!(
+                    "this program works with agents of {PREVIOUS_RELEASE} or later; upgrade the older of the two"
+                );
+                Self::new(Exit::Failed, message, hint)
             }
         }
     }

@@ -18,7 +18,7 @@ pub(crate) struct HoldNotice {
     severity: Severity,
 }
 
-/// The notices about these services. Empty if the agent reports no homes, as older versions do.
+/// The notices about these services. Empty if the agent does not respond.
 pub(crate) async fn load(global: &Global, services: &[&ServiceName]) -> Vec<HoldNotice> {
     let mut reports = global.client().homes().await.unwrap_or_default();
     reports.retain(|report| services.iter().any(|service| report.concerns(service)));

@@ -42,7 +42,7 @@ pub(super) struct Arguments {
     /// Change nothing unless this revision is in effect; 0: there is none yet
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
-    /// Allow a place without an instance or with two copies, nodes whose version ignores homes, and leaving out an instance with a strict check
+    /// Allow a place without an instance or with two copies, and leaving out an instance with a strict check
     #[arg(long)]
     force: bool,
 }
@@ -74,7 +74,7 @@ fn comma_separated<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let Some(written) = &arguments.service else {
-        let mut reports = reports(global).await?;
+        let mut reports = global.client().homes().await?;
         reports.retain(|report| report.source != HomeSource::None || !report.held.is_empty());
         return HOMES.print(global.output, &reports);
     };
@@ -83,15 +83,6 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         return show(global, written).await;
     }
     declare(global, written, arguments).await
-}
-
-async fn reports(global: &Global) -> Result<Vec<HomeReport>, Failure> {
-    match global.client().homes().await {
-        Err(ClientError::NotFound(_)) => {
-            Err(Failure::new(Exit::Failed, "this agent runs a version that ignores homes", "upgrade it"))
-        }
-        reports => Ok(reports?),
-    }
 }
 
 /// The service that a name means, which may be its DNS name. Fails if the mesh has neither an instance nor a home of it.
@@ -111,7 +102,7 @@ async fn find_service(
 }
 
 async fn show(global: &Global, written: &ServiceName) -> Result<(), Failure> {
-    let mut reports = reports(global).await?;
+    let mut reports = global.client().homes().await?;
     let service = find_service(global, written, |name| reports.iter().any(|report| report.concerns(name))).await?;
 
     reports.retain(|report| report.concerns(&service));
@@ -232,14 +223,8 @@ impl Effect {
         await_effect(global, home).await?;
 
         let client = global.client();
-        let effect = match client.homes().await {
-            Ok(reports) => reports.iter().find(|report| report.service == home.service).map_or_default(Self::of),
-            Err(ClientError::NotFound(_)) => {
-                let warning = Finding::warning("the effect is unknown, because this agent's version ignores homes");
-                Self { warnings: vec![warning.with_hint("upgrade it")], ..Self::default() }
-            }
-            Err(error) => return Err(error.into()),
-        };
+        let reports = client.homes().await?;
+        let effect = reports.iter().find(|report| report.service == home.service).map_or_default(Self::of);
 
         let spread = client.documents_spread().await?;
         Ok(Self { unconfirmed: spread.behind, down: spread.unreachable, ..effect })

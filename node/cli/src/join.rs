@@ -111,10 +111,6 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     if let Some(old) = before.filter(|old| old.spiffe() != identity.spiffe() && old.node_id() != identity.node_id()) {
         warn_of_old_key(&old, was_enroller);
     }
-    if !is_member && token.grant().forget_after.is_some() && identity.as_peer().forget_after.is_none() {
-        let message = "the enroller runs a version without ephemeral hosts, so this host is an ordinary one";
-        output::report(&Finding::warning(message).with_hint("upgrade all enrollers"));
-    }
 
     let next = if arguments.start {
         setup::start_agent(global, &identity, identity.is_from_enroller()).await?;

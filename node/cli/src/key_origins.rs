@@ -195,8 +195,8 @@ impl<'m> Theft<'m> {
         self.mesh.authorities.iter().any(|authority| authority.enroller.is_none() && certificate.is_from(authority))
     }
 
-    /// Whether a history has the certificates of the time of the theft. A full history of a released version drops those
-    /// that expire first, so the long-lived certificates from a root prove nothing there.
+    /// Whether a history has the certificates of the time of the theft. A full history in stored data before 0.5.0 has lost
+    /// those that expire first, so the long-lived certificates from a root prove nothing there.
     fn is_covered_by(&self, history: &History) -> bool {
         let is_complete = history.certificates.len() < MIN_TRUNCATED_HISTORY;
         let mut earlier = history.certificates.iter().filter(|certificate| certificate.seen < self.since);

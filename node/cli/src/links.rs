@@ -2,7 +2,6 @@
 
 use clap::Args;
 use serde::Serialize;
-use starling_admin::ClientError;
 use starling_history::{
     GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, UNKNOWN, listed_imports,
 };
@@ -10,7 +9,7 @@ use starling_proto::{ServiceName, joined, node_list};
 use starling_routes::LinkTerms;
 
 use crate::args::Global;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Format, Listing, column, filter_by_names, millis, print_document, wide_column};
 
 #[derive(Debug, Args)]
@@ -84,14 +83,7 @@ pub(crate) async fn ask_about(global: &Global, caller: Option<&ServiceName>, ter
 }
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
-    let links = global.local_client()?.mesh_links().await.map_err(|error| match error {
-        ClientError::NotFound(_) => Failure::new(
-            Exit::NotFound,
-            "this agent is too old to report links",
-            "upgrade it, or run this on a gateway",
-        ),
-        other => other.into(),
-    })?;
+    let links = global.local_client()?.mesh_links().await?;
     let links = filter_by_names(links, &arguments.names, "link", |link, name| link.name == name)?;
     if matches!(global.output, Format::Json | Format::Yaml) {
         return print_document(global.output, &links);

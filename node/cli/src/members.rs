@@ -225,7 +225,6 @@ mod tests {
             generation: starling_proto::Generation(1),
             since: jiff::Timestamp::UNIX_EPOCH,
             version: String::new(),
-            lacks_quota_plans: false,
             load: starling_admin::LoadReport::default(),
             flaky: false,
             this: false,

@@ -160,7 +160,7 @@ async fn plan_decisions(
     if !names.is_empty() {
         let change = RouteChange::of_tables(&global.client(), &names, before.routes(), after.routes()).await;
         if let Some(change) = &change {
-            for Surprise { route, finding } in route_change::blocking(global, change, None).await {
+            for Surprise { route, finding } in change.surprises(None) {
                 let hint = format!("{}; `apply` needs --force", finding.hint);
                 output::report(&Finding::warning(format!("{route}: {finding}")).with_hint(hint));
             }

@@ -31,7 +31,6 @@ struct Facts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NoReport {
     NoKey,
-    TooOld,
     NoResponse,
 }
 
@@ -42,26 +41,15 @@ pub(super) async fn check(global: &Global) -> Result<Vec<CheckReport>, ClientErr
     let mut members = client.members().await?;
     members.retain(|member| !revoked.has_key(member.id));
 
-    let ports = match client.ports().await {
-        Err(ClientError::NotFound(_)) => Vec::new(),
-        ports => ports?,
-    };
-
     let facts = Facts {
         links: links_of(store.as_ref(), &[]),
         mesh: store.and_then(|store| Some(store.mesh()?.spec.clone())),
-        offered: ports.into_iter().map(|port| (port.node, port.service)).collect(),
+        offered: client.ports().await?.into_iter().map(|port| (port.node, port.service)).collect(),
         hosts: query_hosts(global, &client, &members).await,
         members,
     };
     let mut reports = evaluate(&facts);
-
-    match client.homes().await {
-        Ok(homes) => reports.extend(undeclared_homes(&homes)),
-        // Older agents lack this route.
-        Err(ClientError::NotFound(_)) => {}
-        Err(error) => return Err(error),
-    }
+    reports.extend(undeclared_homes(&client.homes().await?));
     Ok(reports)
 }
 
@@ -82,11 +70,7 @@ async fn query_hosts(
     members: &[MemberReport],
 ) -> Vec<(String, Result<ExposureReport, NoReport>)> {
     let hosts = members.iter().filter(|member| is_up(member) && is_host(member)).cloned();
-    let classify = |result: Result<_, ClientError>| {
-        result.map_err(
-            |error| if matches!(error, ClientError::NotFound(_)) { NoReport::TooOld } else { NoReport::NoResponse },
-        )
-    };
+    let classify = |result: Result<_, ClientError>| result.map_err(|_| NoReport::NoResponse);
 
     let Some(key) = &global.remote_key else {
         let own = classify(client.exposure().await);
@@ -166,11 +150,8 @@ fn rights(facts: &Facts) -> Steps {
         let links = facts.links.iter().filter(|link| link.lists_gateway(name));
         options.extend(links.map(|link| format!("--service '{}'", link.name.pattern().short())));
         let options = if options.is_empty() { "--service SERVICE".to_owned() } else { options.join(" ") };
-        // An older version would keep its present certificate, so the host must be upgraded first.
-        let is_old = facts.hosts.iter().any(|(host, report)| host == name && *report == Err(NoReport::TooOld));
-        let first = if is_old { "upgrade it, then " } else { "" };
         let command = format!(
-            "{first}`starling token create --name {name} {options} --dir CA | ssh {name} sudo starling join - --start`"
+            "`starling token create --name {name} {options} --dir CA | ssh {name} sudo starling join - --start`"
         );
         (format!("{name} may run and call as any service"), command)
     };
@@ -213,7 +194,6 @@ fn coverage(facts: &Facts) -> Steps {
 
     let causes = [
         (NoReport::NoKey, "add `--key CA/admin.key`, or the key of an auditor"),
-        (NoReport::TooOld, "upgrade them"),
         (
             NoReport::NoResponse,
             "`starling --remote HOST --key FILE status` shows why; only the owner and auditors may read them",

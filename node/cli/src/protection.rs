@@ -101,7 +101,7 @@ impl<'p> Proposal<'p> {
             links: links_of(self.store, self.manifests),
         };
 
-        // Older agents do not report the services of certificates.
+        // Without an agent, no names are known.
         if known.named.is_empty() {
             return;
         }

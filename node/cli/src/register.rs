@@ -144,7 +144,7 @@ impl Arguments {
         Some(check)
     }
 
-    /// Has only the keys that are given, because older agents refuse the others.
+    /// Has only the keys that are given, so that the agent applies its defaults to the others.
     fn into_change(self) -> Result<ServiceChange, Failure> {
         let mut ports = Map::new();
         for (name, keys) in &self.named_ports {
@@ -218,7 +218,6 @@ pub(super) async fn deregister(global: &Global, name: Name) -> Result<(), Failur
 
     let started = Instant::now();
     loop {
-        // Older agents report no homes.
         let reports = global.client().homes().await.unwrap_or_default();
         let report = reports.iter().find(|report| report.service == service);
         let Some(hold) = report.and_then(HomeReport::hold) else { return Ok(()) };

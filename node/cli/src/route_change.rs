@@ -7,20 +7,8 @@ use starling_apply::{RouteChange, Surprise};
 use starling_proto::{Finding, joined};
 use starling_routes::SPLIT_BY;
 
-use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, sanitize};
-
-/// Returns the surprises that need `--force`, and warns of the others.
-///
-/// Surprises that the route already had are left out, except in the rule with the index `rule`.
-pub(crate) async fn blocking<'c>(global: &Global, change: &'c RouteChange, rule: Option<usize>) -> Vec<Surprise<'c>> {
-    let mut surprises = change.surprises(&global.client(), rule).await;
-    for Surprise { route, finding } in surprises.extract_if(.., |surprise| !surprise.is_blocking()) {
-        output::report(&Finding::warning(format!("{route}: {}", finding.message)));
-    }
-    surprises
-}
 
 /// Fails with the first surprise, or with `force` warns of all.
 pub(crate) fn refuse(surprises: &[Surprise<'_>], force: bool) -> Result<(), Failure> {

@@ -9,9 +9,7 @@ use starling_apply::{BackendReport, Instances, destination, parent_port, share, 
 use starling_config::status_codes;
 use starling_documents::{DocumentName, MeshLink, Store, TrialDocument};
 use starling_manifest::Manifest;
-use starling_proto::{
-    Finding, HeaderList, LinkName, Protocol, RouteSettings, ServiceName, duration, nearest, node_list,
-};
+use starling_proto::{Finding, HeaderList, LinkName, Protocol, RouteSettings, ServiceName, duration, nearest};
 use starling_routes::{
     Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side, is_transit,
 };
@@ -19,7 +17,7 @@ use starling_routes::{
 use crate::args::Global;
 use crate::documents::file::{refusal, warn};
 use crate::failure::{Exit, Failure};
-use crate::output::{self, Listing, column};
+use crate::output::{Listing, column};
 
 /// Routes and their trials that would reach further with the owner's signature: their signer has no rights for a backend.
 pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
@@ -187,21 +185,6 @@ fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> 
         _ => None,
     });
     missing.collect()
-}
-
-/// Names the members that ignore routes and faults.
-pub(super) async fn warn_of_older_members(global: &Global) {
-    let unsupported = global.client().mesh_faults().await.map_or_default(|report| report.unsupported);
-    warn_of_unsupported(&unsupported);
-}
-
-/// Names the members of [`FaultsReport::unsupported`](starling_history::FaultsReport::unsupported).
-pub(super) fn warn_of_unsupported(unsupported: &[String]) {
-    if !unsupported.is_empty() {
-        let message = format!("{} run a version that ignores routes and faults", node_list(unsupported));
-        let hint = "upgrade them; until then their programs call any instance of a service";
-        output::report(&Finding::warning(message).with_hint(hint));
-    }
 }
 
 /// The decision of the routes on one request, for `starling why`.

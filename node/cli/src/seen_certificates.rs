@@ -72,7 +72,6 @@ impl SeenCertificates {
                     certificates.sort_by_key(latest_first);
                     histories.push(History { host: Some(id), certificates });
                 }
-                Err(ClientError::NotFound(_)) => {}
                 Err(error) => {
                     let message = format!("certificates that only {name} has seen are missing: {error}");
                     output::report_multiline(&Finding::warning(message));
@@ -114,11 +113,7 @@ fn witnesses(mut members: Vec<MemberReport>, store: &Store) -> Vec<MemberReport>
 /// The certificates that an agent knows: first the current ones of its members, starting with members that are up.
 /// Then all others that it has seen, the latest first.
 pub(super) async fn known_certificates(client: &Client) -> Result<Vec<SeenCertificateReport>, ClientError> {
-    let mut seen = match client.seen_certificates().await {
-        // Older agents only know the certificates of current members.
-        Err(ClientError::NotFound(_)) => Vec::new(),
-        seen => seen?,
-    };
+    let mut seen = client.seen_certificates().await?;
     seen.sort_by_key(latest_first);
 
     let mut members = client.members().await?;

@@ -35,13 +35,9 @@ const SERVICES: Listing<ServiceReport> = Listing {
     empty: "no services",
 };
 
-/// `metrics:9187`, or only the number. Empty for the report of an older agent.
+/// `metrics:9187`, or only the number.
 fn port_text(name: &str, number: u16) -> String {
-    match (name, number) {
-        (_, 0) => String::new(),
-        ("", _) => number.to_string(),
-        _ => format!("{name}:{number}"),
-    }
+    if name.is_empty() { number.to_string() } else { format!("{name}:{number}") }
 }
 
 fn further_ports(service: &ServiceReport) -> String {
@@ -87,7 +83,7 @@ const ENDPOINTS: Listing<EndpointReport> = Listing {
         column("STATE", |endpoint| endpoint.state_text().to_owned()),
         column("LOAD", |endpoint| endpoint.load.to_string()),
         column("CHOSEN", |endpoint| yes_no(endpoint.chosen)),
-        column("INSTANCE", |endpoint| endpoint.instance_name().to_string()),
+        column("INSTANCE", |endpoint| endpoint.instance.to_string()),
         column("PORT", |endpoint| port_text(&endpoint.port_name, endpoint.port)),
         column("WHY", |endpoint| endpoint.why.clone()),
         wide_column("LATENCY", |endpoint| millis(endpoint.latency)),

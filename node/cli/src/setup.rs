@@ -81,7 +81,7 @@ fn write_vip_range(range: VirtualIpRange) -> std::io::Result<()> {
     let text = format!(
         "# Outside 127.0.0.0/8, so that no container takes a service for itself.\ndns.vip_range = \"{range}\"\n"
     );
-    // Released versions read only the first of these files.
+    // The copy keeps the range if `conf.d` is purged.
     for file in [file, &Path::new(default::FILE).with_file_name(default::VIP_RANGE_COPY)] {
         atomic_file::replace(file, text.as_bytes(), atomic_file::PUBLIC)?;
         fs::set_permissions(file, Permissions::from_mode(atomic_file::PUBLIC))?;

@@ -5,10 +5,10 @@ mod canary;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_apply::managed::check_unmanaged;
-use starling_apply::{Assignment, Instances, MemberVersions, Split, Unweighted, destination, parent_port, table_of};
+use starling_apply::{Assignment, Instances, Split, Unweighted, destination, parent_port, table_of};
 use starling_documents::Refusal;
 use starling_history::{HOUR, UNKNOWN};
-use starling_proto::{Finding, ServiceName, SplitBy, SplitKey, joined, node_list};
+use starling_proto::{Finding, ServiceName, SplitBy, SplitKey, joined};
 use starling_routes::{AFFINITY, KEEP_VERSION, Route, RouteTable, Rule, SPLIT_BY, USER_COOKIE};
 
 use crate::args::{Global, service};
@@ -112,7 +112,7 @@ async fn set_weights(
             split.document["metadata"]["annotations"][key] = json!(value);
         }
     }
-    if (by.is_some() || affinity.is_some()) && split.needs_keep_version() && all_members_keep_versions(global).await {
+    if (by.is_some() || affinity.is_some()) && split.needs_keep_version() {
         split.document["metadata"]["annotations"][KEEP_VERSION] = json!("on");
     }
 
@@ -186,20 +186,6 @@ async fn warn_of_inner_callers(global: &Global, table: &RouteTable, service: &Se
         );
         output::report(&Finding::warning(message).with_hint(hint));
     }
-}
-
-/// Whether all members support [`KEEP_VERSION`]. Warns if not: an older member would ignore such a route.
-async fn all_members_keep_versions(global: &Global) -> bool {
-    let doubt = match MemberVersions::load(&global.client()).await {
-        None => "no agent tells the versions of the members".to_owned(),
-        Some(MemberVersions { older, .. }) if !older.is_empty() => format!("{} run an older version", node_list(older)),
-        Some(MemberVersions { unknown, .. }) if !unknown.is_empty() => format!("{} do not respond", node_list(unknown)),
-        Some(_) => return true,
-    };
-
-    let message = format!("users may change the version when they get a cookie, and between services: {doubt}");
-    output::report(&Finding::warning(message).with_hint("run the command again when all members are up and upgraded"));
-    false
 }
 
 /// Warns of requests that the weights do not decide, and refuses a weight for the standby.

@@ -262,7 +262,7 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
     let signing = signer.open(global).await?;
     let names = arguments.named(&signing.present);
 
-    // An older version of this program can begin the trial of a home. Ending that is allowed.
+    // A trial of a home may have been signed before 0.5.0. Ending that is allowed.
     for name in &names {
         if !signing.present.trial_of(name).is_some_and(|on_trial| signing.author().is_running(&on_trial)) {
             homes::refuse_undo(name)?;
@@ -294,7 +294,7 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
 
     let route_change = signing.route_change(global, &documents, &signed).await?;
     if let Some(change) = &route_change {
-        route_change::refuse(&route_change::blocking(global, change, None).await, is_forced)?;
+        route_change::refuse(&change.surprises(None), is_forced)?;
     }
 
     let published = signing.publish(global, out, &signed).await?;
@@ -449,8 +449,8 @@ struct HostTrials {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QueryError {
     NoResponse,
-    /// The host runs a version without trials.
-    Unsupported,
+    /// The host refuses the key, for example because it does not know a new editor yet.
+    Denied,
 }
 
 impl HostTrials {
@@ -479,10 +479,7 @@ async fn hosts(global: &Global, signer: &SharedSigner) -> Result<Vec<HostTrials>
     let mut hosts: Vec<HostTrials> = down.into_iter().map(silent).collect();
     hosts.extend(responses.into_iter().map(|(member, trials)| {
         let trials = trials.map_err(|error| match error {
-            // Older versions lack the route, or deny it to editors.
-            ClientError::NotFound(_) | ClientError::Refused { status: StatusCode::FORBIDDEN, .. } => {
-                QueryError::Unsupported
-            }
+            ClientError::Refused { status: StatusCode::FORBIDDEN, .. } => QueryError::Denied,
             _ => QueryError::NoResponse,
         });
         HostTrials { name: member.name, is_this: member.this, trials }
@@ -510,8 +507,7 @@ pub(super) async fn check_revision(
     let hosts = hosts(global, &signing.signer).await?;
     let deadline = Instant::now() + MAX_START_TIME * size_factor(hosts.len());
     loop {
-        let spread = global.client().documents_spread().await?;
-        let others = [spread.behind, spread.unsupported].concat();
+        let others = global.client().documents_spread().await?.behind;
         let has_same = |host: &HostTrials| host.trials != Err(QueryError::NoResponse) && !others.contains(&host.name);
         match check_majority(&hosts, has_same, "have the documents of this one") {
             // Another document may still be propagating.
@@ -540,9 +536,7 @@ async fn hosts_without_trial(
 
             let reason = match &host.trials {
                 Err(QueryError::NoResponse) => "no response; the trial begins there if they are back in time",
-                Err(QueryError::Unsupported) => {
-                    "their version does not support trials, and keeps the previous document"
-                }
+                Err(QueryError::Denied) => "they refuse this key, so they may lack the latest documents",
                 Ok(_) if expected().all(|on_trial| host.trial(on_trial).is_some_and(|report| report.running)) => {
                     is_in_use = true;
                     continue;

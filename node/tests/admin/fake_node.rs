@@ -34,7 +34,9 @@ fn report<T: DeserializeOwned>(json: Value) -> T {
 }
 
 pub(crate) fn services() -> Value {
-    json!([{ "name": "orders", "vip": "127.77.0.4", "port": 80, "protocol": "http", "endpoints": 3, "usable": 2 }])
+    json!([{
+        "name": "orders", "vip": "127.77.0.4", "port": 80, "protocol": "http", "endpoints": 3, "usable": 2, "ports": [],
+    }])
 }
 
 pub(crate) fn endpoints() -> Value {
@@ -42,6 +44,8 @@ pub(crate) fn endpoints() -> Value {
         "node": "web-2", "zone": "eu-1a", "address": "10.0.0.2:7947", "state": "ready", "load": 3, "chosen": true,
         "why": "least loaded of two", "latency": 0.0042, "labels": { "version": "v1" }, "accusers": 1,
         "told": { "in_flight": 5, "latency": 0.004, "limit": 64, "age": 0.2 }, "slow_start": 0.5, "tier": 0,
+        "instance": "web-2", "port": 80, "port_name": "", "protocol": "http", "strict": false, "standby": false,
+        "place": "web-2", "knows_homes": true, "further_ports": [],
     }])
 }
 
@@ -53,8 +57,8 @@ pub(crate) fn routes() -> Value {
     }])
 }
 
-fn nothing<T: DeserializeOwned>() -> Found<T> {
-    report(json!({ "now": Timestamp::UNIX_EPOCH, "items": [], "cursor": "", "incomplete": false, "missed": 0 }))
+fn nothing<T>() -> Found<T> {
+    Found { now: Timestamp::UNIX_EPOCH, ..Found::complete(Vec::new()) }
 }
 
 /// A mesh without members.
@@ -109,6 +113,7 @@ impl Source for FakeNode {
             json!({
                 "name": name, "id": id.repeat(16), "address": "10.0.0.1:7947", "zone": "eu-1a", "state": state,
                 "generation": 9, "since": "2026-01-02T03:04:05.678Z", "version": "0.1.0", "this": name == "web-1",
+                "flaky": false,
                 "load": { "in_flight": 3, "cpu_permille": 250, "overload": 0, "unhealthy": 0 },
             })
         };
@@ -132,9 +137,9 @@ impl Source for FakeNode {
 
     fn documents(&self, _: DocumentsPart) -> DocumentsReport {
         let mesh = "demo.example".to_owned();
-        let unsupported = vec!["b".to_owned()];
+        let behind = vec!["b".to_owned()];
         let (documents, trials) = (Vec::new(), Vec::new());
-        DocumentsReport { mesh, documents, signed: vec![], behind: vec![], unsupported, unreachable: vec![], trials }
+        DocumentsReport { mesh, documents, signed: vec![], behind, unsupported: vec![], unreachable: vec![], trials }
     }
 
     fn seen_certificates(&self) -> Vec<SeenCertificateReport> {

@@ -39,7 +39,7 @@ fn names<'h>(hosts: impl Iterator<Item = &'h Host>) -> Vec<String> {
 fn member(host: &Host, state: &str, this: bool) -> MemberReport {
     let report = serde_json::json!({
         "name": host.name, "id": host.id, "address": "127.0.0.1:7947", "zone": "", "state": state, "generation": 1,
-        "since": Timestamp::UNIX_EPOCH, "version": "0.2.0", "this": this,
+        "since": Timestamp::UNIX_EPOCH, "version": "0.2.0", "this": this, "flaky": false,
         "load": { "in_flight": 0, "cpu_permille": 0, "overload": 0, "unhealthy": 0 },
     });
     serde_json::from_value(report).unwrap()

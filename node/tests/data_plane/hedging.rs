@@ -6,21 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http::Method;
 use parking_lot::Mutex;
-use prost::Message;
-use starling_proto::frame;
-use starling_proto::hop_header::{EncodeHeader, HeaderCompression};
-use starling_proto::mesh::v1;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
 use super::backend::{Backend, read_head};
 use super::client::{call, get, post, with_headers};
 use super::nodes::{TestMesh, TestNode, eventually, trio, wait_for};
-use super::peers::{header, peer};
 
 /// Number of requests for each path, at all endpoints together.
 type RequestCounts = Arc<Mutex<HashMap<String, usize>>>;
@@ -124,33 +118,6 @@ async fn request_without_hedging_budget_is_hedged_later() {
     for response in wait_for("all responses, long before any timeout", with_background_load(listener, stuck)).await {
         assert_eq!(response.status, 200);
     }
-}
-
-/// The header of a hedged request as older nodes send it.
-struct OlderHedge(v1::StreamHeader);
-
-impl EncodeHeader for OlderHedge {
-    fn encode_to(self, buffer: &mut BytesMut, _: &mut HeaderCompression) {
-        self.0.encode(buffer).unwrap();
-        // Field 24, `if_free`: true.
-        buffer.extend_from_slice(&[0xc0, 0x01, 1]);
-    }
-}
-
-#[tokio::test]
-async fn hedged_request_of_an_older_node_is_served_by_a_busy_instance() {
-    let seen = RequestCounts::default();
-    let backend = stalling_backend(&seen).await;
-    let (_mesh, _orders, _dialer, connection) = peer(backend.address).await;
-    let request = header("", "ns/default/svc/orders");
-    let (mut send, _recv) = connection.open().await.unwrap();
-    let stalled = v1::StreamHeader { target: "/1/stuck".into(), ..request.clone() };
-    send.send_head_and(&stalled, Bytes::new(), true).await.unwrap();
-    eventually("the endpoint is busy", || seen.lock().contains_key("/1/stuck")).await;
-    let (mut send, mut recv) = connection.open().await.unwrap();
-    send.send_head_and(OlderHedge(request), Bytes::new(), true).await.unwrap();
-    let response: v1::ResponseHead = wait_for("a response", recv.recv_head(frame::MAX_HEAD)).await.unwrap();
-    assert_eq!(response.status, 200);
 }
 
 #[tokio::test]

@@ -141,8 +141,8 @@ async fn serving_node_trusts_name_and_port_over_the_number_of_an_endpoint() {
     let connection = connection.unwrap();
     let default = || header("ns/default/svc/web", "ns/default/svc/orders");
 
-    let of_released_node = v1::StreamHeader { destination_port: 9090, ..default() };
-    assert_eq!(send_stream(&connection, &of_released_node).await.content_length, "metrics".len() as u64);
+    let by_port_only = v1::StreamHeader { destination_port: 9090, ..default() };
+    assert_eq!(send_stream(&connection, &by_port_only).await.content_length, "metrics".len() as u64);
 
     let for_former_owner = v1::StreamHeader { pinned: "green".to_owned(), ..default() };
     let for_removed_port = v1::StreamHeader { instance: Port::tcp(9091).endpoint_number(0), ..default() };

@@ -121,7 +121,8 @@ async fn deployment_with_two_names_fails_no_request_and_survives_a_restart() {
 
         host.starling("deregister orders").await.fails(4, "--instance");
         host.starling("deregister orders --instance blue").await.succeeds();
-        eventually("only green", || web.endpoints("orders").iter().map(|one| &*one.instance).eq(["green"])).await;
+        eventually("only green", || web.endpoints("orders").iter().map(|one| one.instance.as_str()).eq(["green"]))
+            .await;
         assert_eq!(web.call(get("/")).await.body, "green");
     })
     .await;
@@ -163,7 +164,7 @@ async fn listeners_and_ingresses_reach_a_registered_further_port() {
 }
 
 #[tokio::test]
-async fn registration_of_a_released_version_is_offered_beside_an_invalid_one() {
+async fn stored_registration_of_an_old_form_is_offered_beside_an_invalid_one() {
     let orders = Backend::fixed("orders").await;
     let mesh = TestMesh::new();
     let (setup, _) = mesh.node("host-1").may_run("orders").with_listener("orders").write();

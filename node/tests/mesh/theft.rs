@@ -163,7 +163,7 @@ fn older_commands_work_in_either_order_and_name_the_hosts_that_stay() {
 fn key_of_unknown_origin_ends_only_on_request() {
     let mut site = Site::new();
     site.stop_seed();
-    // As from a released enroller, which records no admissions.
+    // No enroller has recorded its admission, as in stored data of 0.4.0.
     site.forge("stranger", "b");
     let _stranger = site.start("stranger");
 

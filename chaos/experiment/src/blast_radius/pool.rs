@@ -57,7 +57,7 @@ impl Pool {
         for endpoint in current {
             let is_alive = serves(endpoint) || (endpoint.standby && self.has_served);
             let status = if is_alive { Status::Alive } else { Status::Dead };
-            self.endpoints.insert((endpoint.node.clone(), endpoint.instance_name()), status);
+            self.endpoints.insert((endpoint.node.clone(), endpoint.instance.clone()), status);
         }
 
         if self.initial_size == 0 {

@@ -165,14 +165,11 @@ impl<I: FaultInjector> Player<'_, I> {
         let mut outcome = self.outcome.borrow_mut();
         let injected = self.injected.borrow();
         let Some(report) = report else { return };
-        if !report.outdated.is_empty() {
-            outcome.outdated = report.outdated;
-        }
 
         for (name, state) in report.faults {
             let latest = outcome.faults.iter_mut().zip(&*injected).rfind(|(run, _)| run.name == name);
             if let Some((run, _)) = latest.filter(|(_, injected)| injected.is_confirmed) {
-                // Released nodes count only `hits`, which for a fault of requests are all of programs.
+                // A fault of requests hits only calls of programs.
                 let program_hits = if run.fault.links.is_some() { state.program_hits } else { state.hits };
                 run.hits = run.hits.max(state.hits);
                 run.program_hits = run.program_hits.max(program_hits);

@@ -115,8 +115,7 @@ impl VirtualHosts {
                 services.iter().filter(|service| service.address.is_some())
             {
                 let mut endpoints = client.endpoints(name).await.unwrap_or_default();
-                endpoints
-                    .retain(|endpoint| instance.as_ref().is_none_or(|instance| endpoint.instance == instance.as_str()));
+                endpoints.retain(|endpoint| instance.as_ref().is_none_or(|instance| endpoint.instance == *instance));
                 for host in running.iter().filter(|host| Program::new(host, Some(service)).is_running()) {
                     let is_ready = endpoints.iter().any(|endpoint| {
                         endpoint.node == host.name && (endpoint.standby || endpoint.state != EndpointState::Unhealthy)

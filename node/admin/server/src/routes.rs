@@ -274,7 +274,7 @@ async fn status(State(node): State<Node>) -> impl IntoResponse {
 
 #[derive(Debug, Deserialize)]
 struct ServicesQuery {
-    /// Off by default, because released clients take each listed name as offered by a node.
+    /// Off by default, because other clients take each listed name as offered by a node.
     #[serde(default)]
     routed: bool,
 }

@@ -1,4 +1,4 @@
-//! Reports on certificates, join tokens, signed documents and group keys. Their JSON fields are a released interface.
+//! Reports on certificates, join tokens, signed documents and group keys. Their JSON fields are a public interface.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ pub struct IdentityReport {
     /// Fingerprint of the mesh; missing without a `Mesh` document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<String>,
-    /// The same value as `mesh`, under the field name of released versions.
+    /// The same value as `mesh`, under the name of the option `--fingerprint`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
 }
@@ -62,7 +62,6 @@ pub struct CertificateReport {
     /// When the reporting node first saw it.
     pub seen: Timestamp,
     /// Services that it allows the node to run.
-    #[serde(default)]
     pub services: Vec<ServicePattern>,
     /// Set for an ephemeral node: the seconds after which members forget it while it is not up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -84,7 +83,7 @@ pub struct SeenCertificateReport {
     pub sha256: String,
     /// When the reporting node first saw it.
     pub seen: Timestamp,
-    /// SHA-256 of the authority's certificate; missing if a released version has recorded it.
+    /// SHA-256 of the authority's certificate; missing in stored data of 0.4.0 and earlier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authority: Option<Hash>,
     /// The reporting node has issued it for a token.
@@ -135,15 +134,15 @@ pub struct DocumentsReport {
     pub signed: Vec<String>,
     /// Members that are up and have other documents than the reporting node.
     pub behind: Vec<String>,
-    /// Members that are up and run a version without signed documents.
+    /// Always empty. Commands of 0.5.0 cannot parse a report without it.
+    #[serde(default)]
     pub unsupported: Vec<String>,
     /// Members that are down, which get the documents when they are back.
-    #[serde(default)]
     pub unreachable: Vec<String>,
     /// The last trial of each document.
-    #[serde(default)]
     pub trials: Vec<TrialReport>,
 }
+starling_proto::until_protocol!(6, "delete `DocumentsReport::unsupported`");
 
 /// A change on trial.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,10 +217,9 @@ pub struct TokenReport {
     pub id: NodeId,
     /// Expiry of the token.
     pub expires: Timestamp,
-    /// Public key of the administrator who signed it, in Base64; empty for pods, and from older versions.
-    #[serde(default)]
+    /// Public key of the administrator who signed it, in Base64; empty for pods, and if the stored use does not name one.
     pub signer: String,
-    /// When the node joined; missing from older versions.
+    /// When the node joined; missing if the stored use has no time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joined: Option<Timestamp>,
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use starling_proto::{InstanceName, POD_LABEL, Place, Protocol, ServiceName};
+use starling_proto::{InstanceName, Place, Protocol, ServiceName};
 
 use super::state::EndpointState;
 
@@ -23,8 +23,7 @@ pub struct ServiceReport {
     pub endpoints: usize,
     /// Number of endpoints that can get requests now.
     pub usable: usize,
-    /// All ports, the default ones first. Older agents send none.
-    #[serde(default)]
+    /// All ports, the default ones first.
     pub ports: Vec<PortReport>,
     /// The backends of a service that only a route defines. The endpoints are then those of the backends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -107,11 +106,11 @@ impl InstancePortReport {
     pub fn all_of(service: &ServiceReport, instance: &EndpointReport) -> impl Iterator<Item = Self> {
         instance.all_ports().enumerate().map(|(index, endpoint)| Self {
             service: service.name.clone(),
-            instance: endpoint.instance_name(),
+            instance: endpoint.instance.clone(),
             node: endpoint.node.clone(),
             port: endpoint.port,
             name: endpoint.port_name.clone(),
-            protocol: endpoint.protocol.unwrap_or(service.protocol),
+            protocol: endpoint.protocol,
             default: index == 0,
             target: endpoint.target,
             private: instance.labels.contains_key(starling_proto::PRIVATE_LABEL),
@@ -140,50 +139,38 @@ pub struct EndpointReport {
     /// Recent latency in seconds, once there was a request.
     pub latency: Option<f64>,
     /// The endpoint's last load report.
-    #[serde(default)]
     pub told: Option<ReportedLoad>,
     /// Number of other nodes whose circuit breaker for it opened recently.
-    #[serde(default)]
     pub accusers: u32,
     /// Fraction of its full share that it gets during slow start, up to 1.
-    #[serde(default)]
     pub slow_start: f64,
     /// Failover tier; lower tiers are used first.
-    #[serde(default)]
     pub tier: u8,
     /// Labels from its configuration.
     pub labels: BTreeMap<String, String>,
-    /// Name of its instance. Older agents send neither this nor the following fields.
-    #[serde(default)]
-    pub instance: String,
+    /// Name of its instance.
+    pub instance: InstanceName,
     /// The port that clients use.
-    #[serde(default)]
     pub port: u16,
     /// Name of the port; may be empty.
-    #[serde(default)]
     pub port_name: String,
     /// Application protocol.
-    #[serde(default)]
-    pub protocol: Option<Protocol>,
+    pub protocol: Protocol,
     /// Address of its program, as its node sees it.
-    #[serde(default)]
     pub target: Option<SocketAddr>,
     /// Whether its node enforces the health check.
-    #[serde(default)]
     pub strict: bool,
     /// The program responds, but does not pass a strict health check. `state` is then `unhealthy`.
-    #[serde(default)]
     pub standby: bool,
-    /// The place of its instance. Agents that know no homes send none.
-    #[serde(default)]
+    /// The place of its instance.
     pub place: Option<Place>,
-    /// The version of its node enforces homes.
+    /// Always true. Without it, commands of 0.5.0 refuse to declare a home.
     #[serde(default)]
     pub knows_homes: bool,
     /// The other endpoints of the instance, if this is its default port.
-    #[serde(default)]
     pub further_ports: Vec<Self>,
 }
+starling_proto::until_protocol!(6, "delete `EndpointReport::knows_homes`");
 
 impl EndpointReport {
     /// This endpoint and its further ports.
@@ -207,13 +194,6 @@ impl EndpointReport {
     /// Whether it is outside the home of its service, and gets no calls to that service. `state` is then `unhealthy`.
     pub fn is_held(&self) -> bool {
         self.labels.contains_key(starling_proto::HELD_LABEL)
-    }
-
-    /// The name of its instance, also if the agent has sent none.
-    pub fn instance_name(&self) -> InstanceName {
-        self.instance
-            .parse()
-            .unwrap_or_else(|_| InstanceName::default_for(&self.node, self.labels.get(POD_LABEL).map(String::as_str)))
     }
 }
 

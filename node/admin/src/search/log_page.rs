@@ -8,7 +8,6 @@ use serde::Serialize;
 use starling_logs::Position;
 
 use super::{Continuation, LogKind, LogLine, LogsQuery, MeshFound, NodeItems, search_bounds};
-use crate::report::ErrorResponse;
 
 /// The result of a log search on all nodes.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -44,16 +43,11 @@ impl LogPage {
         let mut lines = Vec::new();
         let mut stopped_at = None;
         for node in nodes {
-            found.problems.extend(unsupported(query, limit, &node));
             stopped_at = stopped_at.max(node.stopped_at.map(|position| start.corrected(&node.name, position)));
 
-            // Released nodes ignore both upper bounds.
-            let highest = query.for_node(&node.name, None).highest_position();
-            for (position, mut line) in with_positions(node.items) {
-                if line.context || position <= highest {
-                    line.time = line.time.checked_add(node.offset).unwrap_or(line.time);
-                    lines.push((start.corrected(&node.name, position), line));
-                }
+            for mut line in node.items {
+                line.time = line.time.checked_add(node.offset).unwrap_or(line.time);
+                lines.push((start.corrected(&node.name, line.position), line));
             }
         }
         lines.sort_by_key(|(position, _)| *position);
@@ -78,21 +72,6 @@ fn time_of(position: Position) -> Timestamp {
     Timestamp::from_microsecond(position.micros.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
 }
 
-/// Pairs each line with its position, newest first. Older nodes send no positions, so their lines with the same time are
-/// numbered from the newest one down.
-fn with_positions(lines: Vec<LogLine>) -> impl Iterator<Item = (Position, LogLine)> {
-    let mut counted = Position::MAX;
-    lines.into_iter().rev().map(move |line| {
-        let micros = line.time.as_microsecond().try_into().unwrap_or(0);
-        if micros == counted.micros {
-            counted.number -= 1;
-        } else {
-            counted = Position::end_of(micros);
-        }
-        (line.position.unwrap_or(counted), line)
-    })
-}
-
 /// The position of the newest match beyond the limit. Equal positions of different nodes stay on one page.
 fn newest_excess_match(lines: &[(Position, LogLine)], limit: usize) -> Option<Position> {
     let mut matches = lines.iter().rev().filter(|(_, line)| !line.context).map(|(position, _)| *position);
@@ -106,7 +85,7 @@ fn drop_matches(lines: &mut Vec<(Position, LogLine)>, cut: Position, before_cont
     for (position, mut line) in lines.drain(..) {
         line.context |= position <= cut;
         let is_program = line.kind == LogKind::Program;
-        if !line.context || (is_program && line.position.is_some()) {
+        if !line.context || is_program {
             logs.entry((line.node.clone(), line.service.clone(), is_program)).or_default().push((position, line));
         }
     }
@@ -117,22 +96,6 @@ fn drop_matches(lines: &mut Vec<(Position, LogLine)>, cut: Position, before_cont
         }
     }
     lines.sort_by_key(|(position, _)| *position);
-}
-
-/// The warning for a released node whose result lacks something that the query asks for.
-fn unsupported(query: &LogsQuery, limit: usize, node: &NodeItems<LogLine>) -> Option<ErrorResponse> {
-    let cannot_continue = node.incomplete && node.stopped_at.is_none();
-    let needs_older_lines = query.highest_position() < Position::MAX || node.items.len() < limit;
-    let lacks_context = node.items.iter().any(|line| line.kind == LogKind::Program && line.position.is_none());
-
-    let (error, hint) = if cannot_continue && needs_older_lines {
-        ("cannot continue a search, so older lines may be missing", "upgrade it, narrow the search, or raise --limit")
-    } else if lacks_context && query.has_context() {
-        ("sends no context lines", "upgrade it")
-    } else {
-        return None;
-    };
-    Some(ErrorResponse { error: format!("host {}: its version {error}", node.name), hint: hint.to_owned() })
 }
 
 #[cfg(test)]
@@ -154,15 +117,21 @@ mod tests {
                 level: Level::Info,
                 text: letter.into(),
                 trace_id: None,
-                position: Some(position),
+                position,
                 context: letter.is_lowercase(),
             }
         };
         let items = letters.chars().zip(first_second..).map(line).collect();
-        NodeItems { name: name.to_owned(), items, offset: SignedDuration::ZERO, incomplete: false, stopped_at: None }
+        NodeItems { name: name.to_owned(), items, offset: SignedDuration::ZERO, stopped_at: None }
     }
 
-    fn merge(query: &LogsQuery, limit: usize, nodes: Vec<NodeItems<LogLine>>) -> (String, LogPage) {
+    /// Merges the lines that the nodes would send for this query.
+    fn merge(query: &LogsQuery, limit: usize, mut nodes: Vec<NodeItems<LogLine>>) -> (String, LogPage) {
+        for node in &mut nodes {
+            let highest = query.for_node(&node.name, None).highest_position();
+            node.items.retain(|line| line.position <= highest);
+        }
+
         let page = LogPage::merge(query, limit, Timestamp::now(), MeshFound::new(Vec::new(), 0), nodes);
         (page.found.items.iter().map(|line| &*line.text).collect(), page)
     }
@@ -193,22 +162,5 @@ mod tests {
         let (letters, page) = merge(&query, 1, vec![node("a", 10, "abCdEfg"), node("b", 11, "vwXyz")]);
         assert_eq!(letters, "CdEfg");
         assert!(page.found.items[0].context);
-    }
-
-    #[test]
-    fn released_node_is_named_if_it_lacks_context_or_older_lines() {
-        let released = || {
-            let mut node = NodeItems { incomplete: true, ..node("a", 10, "AB") };
-            node.items.iter_mut().for_each(|line| line.position = None);
-            vec![node]
-        };
-        assert!(merge(&LogsQuery::default(), 2, released()).1.found.problems.is_empty());
-
-        let (letters, page) = merge(&LogsQuery { before_context: Some(1), ..LogsQuery::default() }, 1, released());
-        assert!(letters == "B" && page.found.problems[0].error.contains("no context"));
-
-        let (letters, page) =
-            merge(&LogsQuery { continuation: page.continuation, ..LogsQuery::default() }, 1, released());
-        assert!(letters == "A" && page.found.problems[0].error.contains("cannot continue"));
     }
 }

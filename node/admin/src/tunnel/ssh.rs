@@ -93,7 +93,7 @@ impl SshTarget {
             arguments.push(format!("-p{port}"));
         }
 
-        // Released versions have the relay under this name.
+        // The host may run 0.5.0, and rules in sudoers name this command, so its words must not change.
         let relay = ["sh", "-c", WITH_SUDO, &self.socket, "starling", "k8s", "relay", "--admin", &self.socket];
         let command = shlex::try_join(relay).expect("no argument has a NUL");
         arguments.extend(["--".to_owned(), self.host.clone(), command]);

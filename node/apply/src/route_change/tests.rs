@@ -23,7 +23,7 @@ fn change(present: &[Value], route: &Value) -> RouteChange {
 }
 
 fn causes(change: &RouteChange, intended: Option<usize>) -> String {
-    joined(change.surprises_with(&[], intended).iter().map(|surprise| &surprise.finding.message))
+    joined(change.surprises(intended).iter().map(|surprise| &surprise.finding.message))
 }
 
 #[test]
@@ -112,20 +112,6 @@ fn open_breaker_neither_hides_a_share_nor_blocks_a_change() {
         "{effect}"
     );
     assert_eq!(causes(&change, None), "");
-}
-
-#[test]
-fn older_member_blocks_new_features_but_not_a_rollback() {
-    let sticky = |weights| annotated(route(&[rule(weights)]), json!({SPLIT_BY: "cookie:session", KEEP_VERSION: "on"}));
-    let is_blocking = |change: RouteChange| {
-        assert_eq!(causes(&change, None), "");
-        change.surprises_with(&["old".to_owned()], None).first().map(Surprise::is_blocking)
-    };
-
-    assert_eq!(is_blocking(change(&[], &route(&[rule("orders-v1=1")]))), None);
-    assert_eq!(is_blocking(change(&[], &route(&[rule("orders-1-5-0=1")]))), Some(true));
-    assert_eq!(is_blocking(change(&[], &sticky("orders-v2=1"))), Some(true));
-    assert_eq!(is_blocking(change(&[sticky("orders-v2=1")], &sticky("orders-v1=1"))), Some(false));
 }
 
 #[test]

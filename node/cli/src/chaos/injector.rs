@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use starling_admin::Client;
 use starling_apply::{merge_checked, store_of, table_of};
-use starling_documents::{Document, DocumentName, MeshLink};
+use starling_documents::{Document, DocumentName};
 use starling_experiment::{
     FaultInjector, FaultLimits, Injection, MAX_UNFORCED_DURATION, MESH_ONLY, PlannedFault, RunError, RunErrorKind,
     VirtualHosts, active_time, fault_name,
@@ -28,7 +28,7 @@ use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
 use crate::output::{self, sanitize};
-use crate::routes::{review, warn_of_unsupported};
+use crate::routes::review;
 
 /// Starts and ends the faults of one command.
 pub(super) struct Injector<'t> {
@@ -151,11 +151,7 @@ impl<'t> Injector<'t> {
     /// Publishes a fault, and waits until the members report it.
     pub(super) async fn publish(&self, injection: Injection<SignedFault>) -> Result<PublishedFault, Failure> {
         let id = injection.id();
-        let Injection { fault, period, signed: SignedFault { signing, document } } = injection;
-
-        let link = fault.links.as_ref().and_then(Links::mesh_link).and_then(|name| {
-            MeshLink::all(&signing.present).filter_map(|(_, link)| link.ok()).find(|link| link.name == *name)
-        });
+        let Injection { period, signed: SignedFault { signing, document }, .. } = injection;
 
         self.target.publish(&signing, &[document]).await?;
         // Other commands can sign while this one waits.
@@ -170,23 +166,9 @@ impl<'t> Injector<'t> {
         let mut report = self.target.poll(EFFECT_TIMEOUT, is_settled).await?;
 
         if !is_settled(&report) {
-            let idle: Vec<_> =
-                report.members.iter().filter(|member| !running_on(&report, &id).contains(member)).collect();
-            let hint = if link.is_some_and(|link| !idle.iter().any(|member| link.lists_gateway(member))) {
-                &format!(
-                    "only gateways need it; older versions report it in `starling check` until `starling chaos stop {id}`"
-                )
-            } else if idle.iter().all(|member| report.outdated.contains(member)) && fault.links.is_some() {
-                "their version has no latency fault, or their clock is ahead"
-            } else {
-                "`starling check` there compares the clocks"
-            };
+            let idle = report.members.iter().filter(|member| !running_on(&report, &id).contains(member));
+            let hint = "`starling check` there compares the clocks";
             output::report(&Finding::warning(format!("the fault does not run on {}", node_list(idle))).with_hint(hint));
-        }
-        if !report.outdated.is_empty() && fault.acts_on_tcp() {
-            let message =
-                format!("{} run a version that delays only HTTP and gRPC, not TCP", node_list(&report.outdated));
-            output::report(&Finding::warning(message));
         }
 
         let absent = self.absent();
@@ -216,7 +198,6 @@ impl<'t> Injector<'t> {
         }
 
         let report = self.target.faults().await?;
-        warn_of_unsupported(&report.unsupported);
         warn_of_missing(&report.missing);
         for (name, _) in report.faults.iter().filter(|(_, state)| !state.running_on.is_empty()) {
             let warning = Finding::warning(format!("the fault {name} is already running"));

@@ -184,7 +184,7 @@ pub(crate) async fn sign_and_publish(
         check_remaining_routes(route_change.as_ref())?;
     }
     if let Some(change) = &route_change {
-        route_change::refuse(&route_change::blocking(global, change, split_rule).await, *force)?;
+        route_change::refuse(&change.surprises(split_rule), *force)?;
     }
 
     let new_homes = signing.changed_homes(&signed);
@@ -198,9 +198,6 @@ pub(crate) async fn sign_and_publish(
     }
     if let Some(change) = &route_change {
         route_change::print(change);
-    }
-    if !out.is_given() && (!routes.is_empty() || manifests.iter().any(|manifest| manifest.fault().is_some())) {
-        routes::warn_of_older_members(global).await;
     }
     Ok(Changed { published, signed, pruned: to_strings(&proposal.pruned), bounds, is_trial: trial.is_trial() })
 }
@@ -296,7 +293,7 @@ async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), F
     }
     links::review_signed(global, &present, &new, force).await?;
 
-    // An older version of this program can sign the deletion of a home as a trial.
+    // A file that was signed before 0.5.0 may have the deletion of a home as a trial.
     for on_trial in new.iter().filter_map(TrialDocument::read).filter(|on_trial| on_trial.trial.result.is_none()) {
         homes::refuse_trial(&on_trial.tried)?;
     }

@@ -132,12 +132,9 @@ pub(crate) async fn await_effect(global: &Global, home: &HomeDocument) -> Result
     }
 }
 
-/// Whether the agent uses this home. An agent whose version ignores homes never will, so there is nothing to wait for.
+/// Whether the agent uses this home.
 async fn agent_has(global: &Global, home: &HomeDocument) -> Result<bool, Failure> {
-    let reports = match global.client().homes().await {
-        Err(ClientError::NotFound(_)) => return Ok(true),
-        reports => reports?,
-    };
+    let reports = global.client().homes().await?;
 
     let places: Vec<Place> = match &home.home {
         Home::Anywhere => Vec::new(),

@@ -263,8 +263,7 @@ impl Published {
 pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsReport>, Failure> {
     match global.client().signed_documents().await {
         Ok(report) => Ok(Some(report)),
-        // Older agents lack this route.
-        Err(ClientError::Unreachable { .. } | ClientError::NotFound(_)) => Ok(None),
+        Err(ClientError::Unreachable { .. }) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
@@ -305,7 +304,7 @@ pub(crate) async fn publish_removal(
     warn_of_restored_default(&present, store, signed);
 
     let report = starling_apply::publish(&global.client(), present, store, signed).await?;
-    warn_of_outdated_members(&report);
+    warn_of_late_members(&report);
     Ok(())
 }
 
@@ -324,18 +323,11 @@ fn warn_of_restored_default(present: &Store, store: &Store, signed: &[Document])
     }
 }
 
-fn warn_of_outdated_members(report: &DocumentsReport) {
+fn warn_of_late_members(report: &DocumentsReport) {
     let late = [&report.behind[..], &report.unreachable[..]].concat();
     if !late.is_empty() {
         let message = format!("not yet known to {}", node_list(late));
         output::report(&Finding::warning(message).with_hint("they get it as soon as they reach another member"));
-    }
-    if !report.unsupported.is_empty() {
-        let message =
-            format!("{} run a version that ignores enrollers and revocations", node_list(&report.unsupported));
-        let hint =
-            "upgrade them; until then they refuse hosts with certificates of an enroller, and accept revoked ones";
-        output::report(&Finding::warning(message).with_hint(hint));
     }
 }
 

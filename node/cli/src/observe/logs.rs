@@ -158,10 +158,12 @@ struct Printed(BTreeMap<(String, String), BTreeSet<Position>>);
 impl Printed {
     /// Returns whether the line is new.
     fn insert(&mut self, line: &LogLine) -> bool {
-        let (LogKind::Program, Some(position)) = (line.kind, line.position) else { return true };
+        if line.kind != LogKind::Program {
+            return true;
+        }
 
         let positions = self.0.entry((line.node.clone(), line.service.clone())).or_default();
-        let is_new = positions.insert(position);
+        let is_new = positions.insert(line.position);
         if positions.len() > MAX_CONTEXT {
             positions.pop_first();
         }
@@ -199,7 +201,7 @@ mod tests {
             level: Level::Info,
             text: "\u{1b}[2J\u{9b}x\r\nforged".to_owned(),
             trace_id: None,
-            position: None,
+            position: Position::end_of(0),
             context: false,
         };
         assert_eq!(log_line(&line), "1970-01-01T00:00:00.000Z a web info \u{fffd}[2J\u{fffd}x\n    forged");

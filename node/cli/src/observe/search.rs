@@ -32,7 +32,7 @@ pub(super) struct Warnings {
 impl Warnings {
     /// Fails if the key is refused everywhere, or if no node was searched.
     pub(super) fn check<T>(&mut self, global: &Global, found: &MeshFound<T>) -> Result<(), Failure> {
-        // Released agents report every refusal of another node with status 403, so only the text tells a refused key.
+        // Agents report every refusal of another node with status 403, so only the text tells a refused key.
         let is_denied = |missing: &&Missing| missing.reason.as_str().starts_with("denied");
 
         // Without `--remote`, the local node is searched without a key, so it does not show that the key works.

@@ -93,7 +93,8 @@ mod tests {
         let since = Timestamp::now() - Duration::from_mins(minutes_ago);
         let member = serde_json::json!({
             "name": name, "id": "0".repeat(32), "address": "10.0.0.1:7946", "zone": "", "state": state, "generation": 1,
-            "since": since, "version": "", "this": false,
+            "since": since, "version": "", "this": false, "flaky": false,
+            "load": starling_admin::LoadReport::default(),
         });
         serde_json::from_value(member).unwrap()
     }

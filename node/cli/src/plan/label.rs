@@ -45,7 +45,10 @@ pub(super) async fn run(global: &Global, namespace: &str) -> Result<(), Failure>
     let offered = state.offered_services();
     for service in offered_ports::load(&client).await?.services().filter(|service| offered.contains(service)) {
         let endpoints = client.endpoints(service).await.unwrap_or_default();
-        instances.insert(service.clone(), endpoints.into_iter().map(|endpoint| endpoint.instance).collect::<Vec<_>>());
+        instances.insert(
+            service.clone(),
+            endpoints.into_iter().map(|endpoint| endpoint.instance.to_string()).collect::<Vec<_>>(),
+        );
     }
 
     let preview = state.preview(MeshFacts {

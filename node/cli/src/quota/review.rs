@@ -8,7 +8,7 @@ use starling_apply::Instances;
 use starling_documents::Store;
 use starling_history::HOUR;
 use starling_manifest::Manifest;
-use starling_proto::{Finding, joined, node_list};
+use starling_proto::{Finding, joined};
 use starling_quota::{
     Attribute, Limit, QUOTA_KIND, Quota, max_minute_mean, max_of_amount, max_per_second, predecessors,
 };
@@ -33,10 +33,9 @@ pub(crate) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<Stri
     let client = global.client();
     let Some(instances) = Instances::load(&client, [].into_iter()).await else { return Vec::new() };
     let calls = client.mesh_stats(HOUR).await.map_or_default(|stats| stats.calls);
-    let without_quotas = client.mesh_faults().await.map_or_default(|report| report.unsupported);
 
     let mut bounds = Vec::new();
-    for (manifest, quota @ Quota { service, limits, .. }) in quotas {
+    for (manifest, Quota { service, limits, .. }) in quotas {
         let backends = proposal.after.backends().filter(|(parent, _)| *parent == service).map(|(_, backend)| backend);
         let mut nodes = Vec::new();
         for serving in backends.chain([service]) {
@@ -51,7 +50,6 @@ pub(crate) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<Stri
                 &Finding::warning_at("spec.service", format!("no node offers {service}"), instances.nearest(service)),
             );
         }
-        warn_of_older_nodes(proposal, manifest, quota, &nodes, &without_quotas);
 
         let has_ingress = calls.iter().any(|call| call.ingress && call.destination == service.to_string());
         for (index, limit) in limits.iter().enumerate() {
@@ -85,30 +83,6 @@ fn warn_of_lost_counts(store: &Store, manifest: &Manifest) {
             let hint = "to keep them, leave service, per and by as they are, and change the name in a step of its own";
             warn(manifest, &Finding::warning_at(format!("spec.limits[{index}]"), cause, hint));
         }
-    }
-}
-
-fn warn_of_older_nodes(
-    proposal: &Proposal<'_>,
-    manifest: &Manifest,
-    quota: &Quota,
-    nodes: &[String],
-    without_quotas: &[String],
-) {
-    let older = node_list(nodes.iter().filter(|node| without_quotas.contains(node)));
-    if !older.is_empty() {
-        let cause = format!("{older} run a version that does not enforce quotas");
-        warn(manifest, &Finding::warning_at("spec.service", cause, "upgrade them; until then they admit all requests"));
-    }
-
-    // A quota without instances is for gateways, which may ask any node.
-    let may_enforce = |name: &String| (nodes.is_empty() || nodes.contains(name)) && !without_quotas.contains(name);
-    let older = proposal.members.iter().filter(|member| member.lacks_quota_plans && may_enforce(&member.name));
-    let older = node_list(older.map(|member| &member.name));
-    if quota.has_plans && !older.is_empty() {
-        let cause = format!("{older} run a version that cannot read overrides, burst and headers");
-        let hint = "upgrade them; until then they keep the previous version of this quota, and lose it at a restart";
-        warn(manifest, &Finding::warning_at("spec.limits", cause, hint));
     }
 }
 

@@ -73,7 +73,7 @@ impl Report {
         let missing = client.missing_members().await?.into_iter().map(|member| (member.id, member.name));
         let absent = listed.chain(missing).filter(|(id, name)| !revoked.has_key(*id) && !is_up(name));
 
-        let running = [spread.behind, spread.unsupported].concat();
+        let running = spread.behind;
         if !running.is_empty() {
             self.problems.push(format!("members that are up have not confirmed it: {}", node_list(&running)));
         }

@@ -253,10 +253,10 @@ fn check_enrollers(Situation { verdict, histories, store, .. }: &Situation, agen
             continue;
         };
 
+        // Stored data of 0.4.0 and earlier has neither authorities nor renewals.
         if history.certificates.iter().all(|certificate| certificate.authority.is_none()) {
-            let message = format!("the enroller {} runs a version that records no renewals", authority.name);
-            let hint =
-                "a key that has only renewed there appears when it connects; upgrade, and repeat this command then";
+            let message = format!("the certificate history of the enroller {} has no renewals", authority.name);
+            let hint = "a key that has only renewed there appears when it connects; repeat this command then";
             output::report(&Finding::warning(message).with_hint(hint));
         }
     }

@@ -12,7 +12,7 @@ use starling_routes::{LinkTerms, origin};
 use crate::args::Global;
 use crate::links::{ask_about, state_text};
 
-/// Shown if this agent is too old to query the gateways, or the gateways have never had a connection.
+/// Shown if the gateways do not respond, or have never had a connection.
 pub(super) const UNKNOWN_EXPORT: &str = "it may deny the request: this agent does not know the callers of its export";
 
 /// The link of an import, or of a foreign caller.

@@ -101,7 +101,7 @@ impl RequestExplanation {
         verdict(self.allowed)
     }
 
-    /// The document for JSON and YAML. Unlike the struct, it has its keys in alphabetical order, as released.
+    /// The document for JSON and YAML. Unlike the struct, it has its keys in alphabetical order.
     pub(super) fn to_value(&self) -> Value {
         json!(self)
     }

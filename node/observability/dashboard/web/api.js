@@ -57,7 +57,7 @@
  * @property {{ name: string, services: number, failing: number }[]} namespaces
  * @property {Record<string, number>} zones
  * @property {Record<'service' | 'node', string[]>} choices
- * @property {MeshLink[]} [links] Older agents send none.
+ * @property {MeshLink[]} links
  * @property {Rule[]} rules
  * @property {Limit[]} limits
  */

@@ -41,7 +41,7 @@ export function mapView(page, filter) {
   ];
   return h('div.columns.map-view',
     panel('Map', header, isDrawn ? [h('div.stage', { id: 'stage' }, graph(page, filter)), legend()] : undrawn(page, filter)),
-    h('section.panel.side', { 'aria-label': 'Details' }, details(page) ?? [problemList(page), linkList(page.links ?? [])]),
+    h('section.panel.side', { 'aria-label': 'Details' }, details(page) ?? [problemList(page), linkList(page.links)]),
     page.calls.length > 0 && panel('Calls', h('span.end', 'worst first'), callTable(page.calls, 'Call', (call) => linkWith({ sel: callId(call) }))));
 }
 
@@ -118,7 +118,7 @@ function graph(page, filter) {
     const service = services.get(name);
     const grade = service ? serviceGrade(service) : 'ok';
     const outgoing = calls.filter((call) => call.source === name);
-    const meshLink = page.links?.find((one) => name.includes('.') && name.endsWith(`-at-${one.name}`));
+    const meshLink = page.links.find((one) => name.includes('.') && name.endsWith(`-at-${one.name}`));
     const localTitle = service ? short(name, filter.startsWith('.') ? filter.slice(1) : undefined) : callerName(outgoing[0] ?? { source: name });
     const title = meshLink && !layout.isDense ? short(name.slice(0, name.lastIndexOf('-at-')), 'default') : localTitle;
     const [highlight, release] = [() => setState({ highlighted: name }), () => setState({ highlighted: '' })];

@@ -49,7 +49,7 @@ impl Mesh {
         let offered = self.catalog.services.get(service).unwrap_or(&absent);
 
         let report = |(id, state): (&EndpointId, &Endpoint)| {
-            let program = self.program(service, id).filter(|program| program.is_comparable());
+            let program = self.program(service, id).filter(|program| !program.is_shared);
             EndpointAttempts {
                 name: id.to_string(),
                 node: id.node.clone(),

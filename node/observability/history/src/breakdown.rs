@@ -13,8 +13,6 @@ use crate::mesh::{Missing, Response};
 use crate::message::NodeBreakdown;
 use crate::{Counts, TrafficStats};
 
-/// The reason shown for a released node, which reports no breakdowns.
-pub const NO_BREAKDOWNS: &str = "its version has no breakdowns";
 /// Maximum number of rows of paths, and of any other dimension.
 const MAX_PATH_ROWS: usize = 50;
 const MAX_ROWS: usize = 500;
@@ -88,8 +86,7 @@ impl BreakdownReport {
             if let Some(table) = report.breakdowns.iter().find(|table| table.by == by.as_str()) {
                 tables.push((node.clone(), table.clone()));
             } else {
-                let reason = if report.refusal.is_empty() { NO_BREAKDOWNS } else { &report.refusal };
-                missing.push(Missing { node: node.clone(), reason: reason.into() });
+                missing.push(Missing { node: node.clone(), reason: report.reason_for_absence().into() });
             }
         }
 
@@ -119,14 +116,10 @@ mod tests {
     }
 
     #[test]
-    fn released_node_is_named_as_missing() {
-        let response =
-            Response { node: "old".to_owned(), report: Report::default(), elapsed: std::time::Duration::ZERO };
+    fn node_without_breakdowns_is_named_as_missing() {
+        let response = Response { node: "a".to_owned(), report: Report::default(), elapsed: std::time::Duration::ZERO };
         let report = BreakdownReport::of_responses(Dimension::Status, &[response], Vec::new());
 
-        assert_eq!(
-            report.missing,
-            [Missing { node: "old".to_owned(), reason: "its version has no breakdowns".into() }]
-        );
+        assert_eq!(report.missing, [Missing { node: "a".to_owned(), reason: "its report is incomplete".into() }]);
     }
 }

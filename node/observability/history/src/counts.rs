@@ -111,7 +111,7 @@ impl Counts {
         add_pair(&mut self.errors, code.number().into(), 1);
     }
 
-    /// Counts all cancelled requests as abandoned. That is right for a calling node, but released nodes do not do it.
+    /// Counts all cancelled requests as abandoned. That is right for sent requests. The series of all calls has only `cancelled`.
     pub const fn count_cancelled_as_abandoned(&mut self) {
         self.abandoned = self.cancelled;
     }

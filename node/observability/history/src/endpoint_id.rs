@@ -26,7 +26,7 @@ impl EndpointId {
         Self { node: node.to_owned(), instance: instance.clone(), port }
     }
 
-    /// The default port of the instance that is named after its node. Older nodes report all their endpoints as this one.
+    /// The default port of the instance that is named after its node.
     pub fn of_node(node: &str) -> Self {
         Self { node: node.to_owned(), instance: InstanceName::default_for(node, None), port: String::new() }
     }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_proto::NO_HISTORY;
 
 use crate::mesh::{Missing, Response};
 use crate::message::FaultCount;
@@ -18,22 +17,20 @@ const MAX_FAULTS: usize = 2_000;
 pub struct FaultsReport {
     /// By namespace and name.
     pub faults: BTreeMap<String, FaultState>,
-    /// Members that apply routes and faults.
+    /// Members that have reported.
     pub members: Vec<String>,
-    /// Members that run a version without them.
-    pub unsupported: Vec<String>,
     /// Members that did not respond.
     pub missing: Vec<Missing>,
     /// Members whose clock is ahead, with the seconds. A fault ends that much earlier on them.
-    #[serde(default)]
     pub clocks_ahead: BTreeMap<String, u64>,
-    /// Members whose version has no latency of links and no delay of TCP, and counts no [`FaultState::program_hits`].
+    /// Always empty. Commands of 0.5.0 cannot parse a report without it.
     #[serde(default)]
-    pub outdated: Vec<String>,
-    /// Members that read `starling.mesh/keep-version`, and find versions such as `1.4.2`.
+    pub unsupported: Vec<String>,
+    /// The same as `members`. Commands of 0.5.0 need `--force` for some routes if a member is not listed here.
     #[serde(default)]
     pub keeping_versions: Vec<String>,
 }
+starling_proto::until_protocol!(6, "delete `FaultsReport::unsupported` and `keeping_versions`");
 
 /// A fault on all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +38,6 @@ pub struct FaultState {
     /// Requests or packets that the fault has hit, including those of the mesh itself.
     pub hits: u64,
     /// Calls and packets of programs that the fault has hit.
-    #[serde(default)]
     pub program_hits: u64,
     /// Members on which the fault is in effect.
     pub running_on: Vec<String>,
@@ -53,22 +49,11 @@ impl FaultsReport {
         let mut merged = Self::default();
         for Response { node, report, .. } in responses {
             let Some(counts) = &report.route_counts else {
-                if report.refusal.is_empty() || report.refusal == NO_HISTORY {
-                    merged.unsupported.push(node.clone());
-                } else {
-                    missing.push(Missing { node: node.clone(), reason: report.refusal.as_str().into() });
-                }
+                missing.push(Missing { node: node.clone(), reason: report.reason_for_absence().into() });
                 continue;
             };
 
             merged.members.push(node.clone());
-
-            if !counts.has_latency_faults {
-                merged.outdated.push(node.clone());
-            }
-            if counts.keeps_versions {
-                merged.keeping_versions.push(node.clone());
-            }
             if counts.clock_ahead >= MIN_CLOCK_AHEAD {
                 merged.clocks_ahead.insert(node.clone(), counts.clock_ahead);
             }
@@ -83,7 +68,7 @@ impl FaultsReport {
             }
         }
 
-        Self { missing, ..merged }
+        Self { missing, keeping_versions: merged.members.clone(), ..merged }
     }
 
     /// Adds the report of other members.
@@ -96,10 +81,8 @@ impl FaultsReport {
         }
 
         self.members.append(&mut other.members);
-        self.unsupported.append(&mut other.unsupported);
         self.missing.append(&mut other.missing);
         self.clocks_ahead.append(&mut other.clocks_ahead);
-        self.outdated.append(&mut other.outdated);
         self.keeping_versions.append(&mut other.keeping_versions);
     }
 }
@@ -112,24 +95,26 @@ mod tests {
     use crate::{Report, RouteCounts};
 
     #[test]
-    fn hits_are_summed_and_older_nodes_are_named() {
+    fn hits_are_summed_and_refusing_nodes_are_named() {
         let counts = |is_running, hits| Report {
             route_counts: Some(RouteCounts {
                 faults: vec![FaultCount { name: "shop/slow".to_owned(), is_running, hits, program_hits: 1 }],
-                has_latency_faults: is_running,
                 ..RouteCounts::default()
             }),
             ..Report::default()
         };
-        let reports = [counts(true, 2), counts(false, 3), Report::refusal(NO_HISTORY), Report::refusal("busy")];
+        let reports = [counts(true, 2), counts(false, 3), Report::refusal("busy")];
         let response = |(node, report): (&str, _)| Response { node: node.to_owned(), report, elapsed: Duration::ZERO };
-        let responses: Vec<_> = ["a", "b", "old", "c"].into_iter().zip(reports).map(response).collect();
+        let responses: Vec<_> = ["a", "b", "c"].into_iter().zip(reports).map(response).collect();
         let merged = FaultsReport::new(&responses, Vec::new());
         assert_eq!(
             merged.faults["shop/slow"],
             FaultState { hits: 5, program_hits: 2, running_on: vec!["a".to_owned()] }
         );
-        assert_eq!(merged.outdated, ["b"]);
-        assert_eq!((&merged.unsupported[..], &*merged.missing[0].node), (&["old".to_owned()][..], "c"));
+        assert_eq!(merged.missing, [Missing { node: "c".to_owned(), reason: "busy".into() }]);
+
+        // Commands of 0.5.0 read these fields.
+        assert!(merged.unsupported.is_empty());
+        assert_eq!(merged.keeping_versions, ["a", "b"]);
     }
 }

@@ -5,7 +5,6 @@
 //! [`Span`]s are single requests, of which a [`Trace`] is made.
 //!
 //! A route, in `RouteId` and `RouteReport`, is the traffic from one service to another through one node, in one direction.
-//! A released node is one that runs an earlier release, and may report fewer fields.
 
 mod attempts;
 mod breakdown;
@@ -31,7 +30,7 @@ mod waterfall;
 mod windows;
 
 pub use attempts::{AttemptsReport, EndpointAttempts};
-pub use breakdown::{BreakdownReport, BreakdownRow, Breakdowns, Dimension, NO_BREAKDOWNS};
+pub use breakdown::{BreakdownReport, BreakdownRow, Breakdowns, Dimension};
 pub use canary::{CanaryJudge, Criteria, Verdict};
 pub use comparison::Tolerance;
 pub use counts::Counts;

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use starling_proto::Protocol;
 
 pub use self::catalog::{Catalog, Endpoint, InjectedFault, Member, MemberState, RouteBackend, RouteRule, Service};
-use self::traffic::complete_released_route;
 pub use self::traffic::{Traffic, add_unreported};
 use crate::diagnosis::Diagnosis;
 use crate::diagnosis::problem::{MeshProblem, Severity};
@@ -134,17 +133,11 @@ pub struct Program {
     /// All attempts that the endpoint has received.
     pub(crate) traffic: Traffic,
     pub(crate) hangs_since: Option<u64>,
-    /// `traffic` includes that of other endpoints: older nodes count by service.
+    /// `traffic` includes that of other endpoints. A node counts by service until its next tick after a second endpoint appears.
     pub(crate) is_shared: bool,
 }
 
 impl Program {
-    /// Whether the counts are of this endpoint alone, and complete. Nodes that name no instances do not count client
-    /// errors.
-    pub(crate) const fn is_comparable(&self) -> bool {
-        !self.is_shared && !self.instance.name.is_empty()
-    }
-
     fn add(&mut self, traffic: &Traffic, hangs_since: u64) {
         self.traffic.add(traffic);
         if hangs_since > 0 {
@@ -296,8 +289,7 @@ impl Mesh {
 
     /// The program of an endpoint, if its node has reported it.
     pub fn program(&self, service: &str, id: &EndpointId) -> Option<&Program> {
-        let programs = self.nodes.get(&id.node)?.programs.get(service)?;
-        programs.get(id).or_else(|| programs.values().next().filter(|program| program.instance.name.is_empty()))
+        self.nodes.get(&id.node)?.programs.get(service)?.get(id)
     }
 
     fn add_response(&mut self, Response { node, report, elapsed }: Response, received: &mut BTreeMap<Pair, Traffic>) {
@@ -305,10 +297,6 @@ impl Mesh {
         let mut by_service: BTreeMap<String, Program> = BTreeMap::new();
 
         for mut route in routes {
-            if !route.id.inbound {
-                complete_released_route(&mut route);
-            }
-
             let traffic = Traffic::take(&mut route, self.now);
             let RouteReport { id, protocol, hangs_since, .. } = route;
             let call = self.calls.entry(id.pair.clone()).or_default();
@@ -445,7 +433,6 @@ pub struct StatsReport {
     /// The worst problem now.
     pub headline: Option<String>,
     /// The next worst problems, including the consequences of the worst one.
-    #[serde(default)]
     pub other_problems: Vec<String>,
     /// Members that are not included.
     pub missing: Vec<Missing>,
@@ -497,7 +484,7 @@ pub struct EventReport {
     pub node: String,
     /// The affected services.
     pub services: Vec<String>,
-    /// The affected instances, as `INSTANCE.SERVICE.NAMESPACE`. Older nodes name none.
+    /// The affected instances, as `INSTANCE.SERVICE.NAMESPACE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub instances: Vec<String>,
     /// The affected port, unless it is the default port.

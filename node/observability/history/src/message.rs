@@ -208,7 +208,7 @@ pub struct Report {
     /// In the response to [`Query::timeline`]: the calls that still wait.
     #[prost(message, repeated, tag = "14")]
     pub hanging: Vec<HangingCalls>,
-    /// In the response to [`Query::links_for`], and in a full report. Versions without links send none.
+    /// In the response to [`Query::links_for`], and in a full report.
     #[prost(message, optional, tag = "15")]
     pub links: Option<NodeLinks>,
 }
@@ -217,6 +217,11 @@ impl Report {
     /// The response of a node that runs, but reports nothing.
     pub fn refusal(reason: &str) -> Self {
         Self { refusal: reason.to_owned(), ..Self::default() }
+    }
+
+    /// The reason why the report lacks the part that was requested.
+    pub(crate) fn reason_for_absence(&self) -> &str {
+        if self.refusal.is_empty() { "its report is incomplete" } else { &self.refusal }
     }
 
     /// Decodes the report of another node; `None` if it is malformed or too large.
@@ -240,13 +245,14 @@ pub struct RouteCounts {
     /// Seconds by which the clock of the node is ahead of [`Query::now`].
     #[prost(uint64, tag = "3")]
     pub clock_ahead: u64,
-    /// The node applies latency to links and delays to TCP, and reports [`FaultCount::program_hits`].
+    /// Always true. Without it, `starling chaos` of 0.5.0 warns of the node.
     #[prost(bool, tag = "4")]
     pub has_latency_faults: bool,
-    /// The node reads `starling.mesh/keep-version`, and finds versions such as `1.4.2` by their name in a route.
+    /// Always true. Without it, `starling apply` and `starling split` of 0.5.0 need `--force` for some routes.
     #[prost(bool, tag = "5")]
     pub keeps_versions: bool,
 }
+starling_proto::until_protocol!(6, "delete `has_latency_faults` and `keeps_versions`, and never reuse tags 4 and 5");
 
 /// Requests for one backend of one rule, since the last change of its route.
 #[derive(Clone, PartialEq, Message)]
@@ -509,7 +515,7 @@ pub struct Instance {
     /// The reason why the health check fails; empty if it passes, or if the program accepts no connections.
     #[prost(string, tag = "5")]
     pub check_failure: String,
-    /// Name of the instance. Older nodes send neither this nor the following fields.
+    /// Name of the instance.
     #[prost(string, tag = "6")]
     pub name: String,
     /// See [`EndpointId::port`].
@@ -634,7 +640,7 @@ pub struct Event {
     /// Description.
     #[prost(string, tag = "5")]
     pub text: String,
-    /// The affected instances, as `INSTANCE.SERVICE.NAMESPACE`, separated by spaces. Older versions record none.
+    /// The affected instances, as `INSTANCE.SERVICE.NAMESPACE`, separated by spaces. Stored events may name only services.
     #[prost(string, tag = "6")]
     pub instances: String,
     /// See [`EndpointId::port`].

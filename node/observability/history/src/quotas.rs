@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_proto::NO_HISTORY;
 use starling_proto::mesh::v1::LimitUsage;
 
 use crate::counts;
@@ -91,9 +90,7 @@ impl UsageReport {
     /// Merges the responses of the members. The limits are those that the node `this` knows.
     pub fn new(this: &str, responses: &[Response], mut missing: Vec<Missing>) -> Self {
         for Response { node, report, .. } in responses.iter().filter(|response| response.report.quota_usage.is_none()) {
-            let is_older = report.refusal.is_empty() || report.refusal == NO_HISTORY;
-            let reason = if is_older { "its version does not enforce quotas" } else { &report.refusal };
-            missing.push(Missing { node: node.clone(), reason: reason.into() });
+            missing.push(Missing { node: node.clone(), reason: report.reason_for_absence().into() });
         }
 
         let limits = || {

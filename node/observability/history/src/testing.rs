@@ -49,8 +49,6 @@ pub struct Simulation {
     pub(crate) check_failure: &'static str,
     /// Concurrency limit of all instances; 0: none.
     pub(crate) limit: u32,
-    /// Reports name no instances or ports.
-    pub(crate) is_released: bool,
     /// The address of the external server of each egress.
     pub(crate) egresses: BTreeMap<String, String>,
     /// By the node that reports them.
@@ -85,7 +83,6 @@ impl Simulation {
             refusing: BTreeSet::new(),
             check_failure: "",
             limit: 24,
-            is_released: false,
             egresses: BTreeMap::new(),
             ejections: BTreeMap::new(),
             overdue: BTreeMap::new(),
@@ -197,7 +194,7 @@ impl Simulation {
             for (name, service) in &self.catalog.services {
                 report.instances.extend(service.endpoints.keys().filter(|id| id.node == *node).map(|id| Instance {
                     service: name.clone(),
-                    name: if self.is_released { String::new() } else { id.instance.to_string() },
+                    name: id.instance.to_string(),
                     port: id.port.clone(),
                     is_external: self.egresses.contains_key(name),
                     address: self.egresses.get(name).cloned().unwrap_or_default(),

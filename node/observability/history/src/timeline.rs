@@ -37,7 +37,6 @@ pub struct NodeTimeline {
     /// Oldest first, including membership changes.
     pub events: Vec<EventReport>,
     /// The calls that still wait for their response.
-    #[serde(default)]
     pub hanging: Vec<HangingCalls>,
 }
 
@@ -49,9 +48,7 @@ impl TimelineReport {
 
         for Response { node, report, .. } in responses {
             let Some(TimelineRange { first, last, own_last }) = report.timeline else {
-                let reason =
-                    if report.refusal.is_empty() { "its version has no timeline".to_owned() } else { report.refusal };
-                missing.push(Missing { node, reason: reason.into() });
+                missing.push(Missing { node, reason: report.reason_for_absence().into() });
                 continue;
             };
             if points >= MAX_POINTS {
@@ -141,11 +138,11 @@ mod tests {
     }
 
     #[test]
-    fn earlier_version_is_named() {
-        let response = Response { node: "old".to_owned(), report: Report::default(), elapsed: Duration::ZERO };
+    fn node_without_a_timeline_is_named() {
+        let response = Response { node: "a".to_owned(), report: Report::default(), elapsed: Duration::ZERO };
         assert_eq!(
             TimelineReport::new(vec![response], Vec::new()).missing[0].reason.as_str(),
-            "its version has no timeline"
+            "its report is incomplete"
         );
     }
 }

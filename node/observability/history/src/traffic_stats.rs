@@ -18,21 +18,16 @@ pub struct TrafficStats {
     /// Responses that had status 5xx or broke off, and connections that reached no program.
     pub failed: u64,
     /// Responses of the program with status 4xx, or with a gRPC status that is no server error.
-    #[serde(default)]
     pub client_errors: u64,
     /// Calls that a policy refused.
     pub refused: u64,
     /// Requests that the client gave up while it waited for the response.
-    #[serde(default)]
     pub abandoned: u64,
     /// The part of `abandoned` whose clients did not just leave early.
-    #[serde(default)]
     pub timed_out: u64,
     /// Calls that a quota refused.
-    #[serde(default)]
     pub over_quota: u64,
     /// Requests that were streams or long polls.
-    #[serde(default)]
     pub streams: u64,
     /// Attempts beyond the first.
     pub retries: u64,

@@ -55,9 +55,9 @@ const PRIVATE_VERSION: &[u8; 2] = b"ff";
 /// Flags of a private `traceparent`. Both have the bit `sampled`, so that a library that overlooks the version still records.
 const PRIVATE_SAMPLED: &[u8; 2] = b"01";
 const PRIVATE_UNSAMPLED: &[u8; 2] = b"81";
-/// Flag of a private context in the binary format. Released nodes ignore it.
+/// Flag of a private context in the binary format.
 const PRIVATE_FLAG: u8 = 0x80;
-/// Bits of the binary format with the mode of an ingress; 0: none. Released nodes ignore them.
+/// Bits of the binary format with the mode of an ingress; 0: none.
 const MODE_MASK: u8 = 0x60;
 
 const fn mode_bits(mode: TraceparentMode) -> u8 {
@@ -258,8 +258,8 @@ impl TraceContext {
 
     /// The `traceparent` for the recipient of a request with the headers `sent`, if this is the span of its node.
     ///
-    /// A released node does not forward the client's header, and has no private contexts. A host outside of the mesh may refuse
-    /// an invalid header. Both cases get this span as the parent.
+    /// This span becomes the parent if `sent` has no valid header. It also replaces a private context for a host outside of
+    /// the mesh, which may refuse an invalid header.
     #[must_use]
     pub fn traceparent_for(
         self,

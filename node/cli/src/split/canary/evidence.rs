@@ -14,7 +14,7 @@ use starling_proto::Finding;
 use tokio::time::Instant;
 
 use super::paths::Paths;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,14 +35,8 @@ impl<'c> Evidence<'c> {
     pub(super) async fn open(client: Client, canary: &'c Canary) -> Result<Self, Failure> {
         let mut evidence = Self { client, canary, counted_until: Instant::now(), last: Endpoints::default() };
 
-        match evidence.poll(1).await {
-            Ok(_) => Ok(evidence),
-            Err(ClientError::NotFound(_)) => {
-                let hint = "upgrade it, or run the command on another host";
-                Err(Failure::new(Exit::Failed, "the version of this agent cannot compare versions", hint))
-            }
-            Err(error) => Err(error.into()),
-        }
+        evidence.poll(1).await?;
+        Ok(evidence)
     }
 
     /// The endpoints before the first step. Waits one poll, so that their nodes have noticed the restart that deployed the canary.

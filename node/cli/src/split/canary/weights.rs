@@ -63,13 +63,11 @@ impl<'t> Weights<'t> {
         self.ends_finished = split.was_finished();
         let signed = [signing.author().begin_trial(&self.route, Some(body), &terms)?];
 
-        // Before the first step, check for surprises. Older members may not find the canary, which shows only once it has a
-        // weight.
+        // Before the first step, check for surprises. Some show only once the canary has a weight.
         if self.own_trials.is_empty()
             && let Some(change) = signing.route_change(self.global, std::slice::from_ref(&self.route), &signed).await?
         {
-            let surprises = route_change::blocking(self.global, &change, Some(self.index)).await;
-            route_change::refuse(&surprises, self.target.change.force)?;
+            route_change::refuse(&change.surprises(Some(self.index)), self.target.change.force)?;
         }
 
         self.own_trials.extend(signed.iter().filter_map(TrialDocument::read).map(|trial| trial.id));

@@ -384,10 +384,9 @@ mod tests {
     }
 
     #[test]
-    fn each_pod_of_a_node_counts_also_if_the_node_reports_no_instances() {
-        for (pod, is_released) in [("x", false), ("y", false), ("z", false), ("y", true)] {
+    fn each_pod_of_a_node_counts() {
+        for pod in ["x", "y", "z"] {
             let mut mesh = pods(pod);
-            mesh.is_released = is_released;
             mesh.run(3, |mesh| mesh.received("b", "web", "db", errors(5, ErrorCode::UpstreamConnect)));
 
             let cause = format!("its program on host b (instance {pod}) accepts no connections");

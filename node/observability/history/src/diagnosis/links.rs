@@ -29,7 +29,7 @@ impl Diagnosis<'_> {
 
         catalog.links.iter().filter(move |link| link.state == LinkState::Down && !has_import(link)).filter_map(|link| {
             let subject = format!("link {}", link.name);
-            // Events are stored and come from nodes of released versions too, and only their text names the link.
+            // Only the text of an event names the link. Events are stored, so that text must not change.
             let is_loss = |event: &&Event| event.is(EventKind::LinkDown) && event.text.ends_with(&subject);
             let since =
                 self.mesh.events.iter().rfind(is_loss).map_or(self.start_of_history(), |event| event.at / 1_000);

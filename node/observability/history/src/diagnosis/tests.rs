@@ -399,14 +399,6 @@ fn timeouts_at_all_endpoints_have_an_unknown_cause() {
 }
 
 #[test]
-fn timeouts_that_a_released_node_counts_are_not_green() {
-    let mut mesh = shop();
-    mesh.run(10, |mesh| mesh.sent("a", "front", "orders", Counts { cancelled: 10, ..requests(20, 5) }));
-
-    assert!(headline(&mesh).starts_with("orders lets 50 % of requests time out"));
-}
-
-#[test]
 fn ended_outage_stays_listed_beside_later_failures() {
     let mut mesh = shop();
     mesh.run(5, |mesh| mesh.call("a", "front", "b", "orders", &program_errors(20)));

@@ -68,7 +68,7 @@ impl<'m> Diagnosis<'m> {
                 if has_version
                     && id.port.is_empty()
                     && *state == Endpoint::Ready
-                    && let Some(program) = self.mesh.program(service, id).filter(|program| program.is_comparable())
+                    && let Some(program) = self.mesh.program(service, id).filter(|program| !program.is_shared)
                 {
                     traffic.add(&program.traffic);
                 }

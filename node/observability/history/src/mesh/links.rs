@@ -1,7 +1,5 @@
 //! Derives the state of a link from the responses of its gateways.
 
-use starling_proto::NO_HISTORY;
-
 use super::{Missing, MissingReason, Response};
 use crate::links::{GatewayReport, LinkProblem, LinkReport, LinkState};
 
@@ -47,10 +45,7 @@ impl GatewayReport {
                 Self { node: node.to_owned(), state, status: status.clone() }
             }
             Some(None) => unreported(LinkState::Down, "the gateway has not applied the MeshLink", hint),
-            None if report.refusal.is_empty() || report.refusal == NO_HISTORY => {
-                unreported(LinkState::Down, "the gateway runs a version without links", "upgrade it")
-            }
-            None => unknown(&report.refusal),
+            None => unknown(report.reason_for_absence()),
         }
     }
 }
@@ -63,8 +58,8 @@ mod tests {
     use crate::{GatewayStatus, NodeLinks, Report};
 
     #[test]
-    fn released_gateway_is_down_and_a_busy_one_is_unknown() {
-        let released = Report::default();
+    fn gateway_without_the_link_is_down_and_a_busy_one_is_unknown() {
+        let unapplied = Report { links: Some(NodeLinks::default()), ..Report::default() };
         let busy = Report::refusal("it serves too many queries");
         let status = GatewayStatus { peers: vec!["far".to_owned()], ..GatewayStatus::default() };
         let up =
@@ -82,9 +77,9 @@ mod tests {
             link
         };
 
-        assert_eq!(link([&released, &released]).problem.unwrap().cause, "the gateway runs a version without links");
-        assert_eq!(link([&released, &up]).state, LinkState::Degraded);
-        assert_eq!(link([&released, &busy]).state, LinkState::Unknown);
+        assert_eq!(link([&unapplied, &unapplied]).problem.unwrap().cause, "the gateway has not applied the MeshLink");
+        assert_eq!(link([&unapplied, &up]).state, LinkState::Degraded);
+        assert_eq!(link([&unapplied, &busy]).state, LinkState::Unknown);
         assert_eq!(link([&busy, &up]).state, LinkState::Up);
     }
 }

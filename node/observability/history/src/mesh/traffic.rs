@@ -1,7 +1,7 @@
-//! Sums the routes that several nodes report, and fills in for nodes that report less.
+//! Sums the routes that several nodes report, and fills in for nodes that have not reported.
 //!
 //! A route is the traffic from one service to another through one node, in one direction. A `Run` is a series of seconds
-//! with the same symptom. A released node runs an earlier release.
+//! with the same symptom.
 
 use std::time::Duration;
 
@@ -9,7 +9,6 @@ use starling_proto::ErrorCode;
 
 use crate::diagnosis::problem::{DEGRADED_SHARE, FAILING_SHARE, Severity};
 use crate::message::{RouteReport, Run, TcpReport};
-use crate::windows::RECENT;
 use crate::{Counts, TrafficStats};
 
 /// Maximum number of incidents, and of overdue connections, that are taken from one route.
@@ -46,11 +45,6 @@ impl Traffic {
     /// Moves the traffic out of a route's report. Times in the future are limited to `now`.
     pub(super) fn take(route: &mut RouteReport, now: u64) -> Self {
         let past = |run: Run| Run { first: run.first.min(now), last: run.last.min(now), ..run };
-
-        // Released nodes report only their latest failures.
-        if route.incidents.is_empty() {
-            route.incidents.extend(route.failing);
-        }
 
         Self {
             recent: std::mem::take(&mut route.recent),
@@ -113,7 +107,7 @@ impl Traffic {
         }
     }
 
-    /// Takes the TCP response times from the called nodes if the callers have none, as released nodes do not measure them.
+    /// Takes the TCP response times from the called nodes if the callers have none, for example because they have not reported.
     pub(super) fn add_response_times(&mut self, received: Self) {
         if self.tcp.is_none() && self.window.response_times.is_empty() {
             self.tcp = received.tcp;
@@ -166,26 +160,4 @@ pub fn add_unreported(sent: &mut Counts, received: &Counts) {
     let unreported = |code: ErrorCode| (code.number().into(), received.error(code).saturating_sub(sent.error(code)));
     let errors = Counts::pairs([ErrorCode::Denied, ErrorCode::Quota].map(unreported));
     sent.add(&Counts { errors, ..Counts::default() });
-}
-
-/// Released nodes report no runs of timeouts and of quota refusals, so the recent counts stand in for them.
-pub(super) fn complete_released_route(route: &mut RouteReport) {
-    let last = route.last;
-    let run =
-        |calls: u64| Run { first: last.saturating_sub(RECENT), last, hits: calls.min(RECENT), calls, is_active: true };
-
-    if route.recent.over_quota() > 0 {
-        route.over_quota.get_or_insert(run(route.recent.over_quota()));
-    }
-
-    // Fewer than a third may be long polls.
-    let Counts { requests, cancelled, abandoned, .. } = route.recent;
-    if cancelled > abandoned && cancelled.saturating_mul(3) >= requests {
-        route.timeouts = Some(run(cancelled));
-        route.recent.timed_out = cancelled;
-        route.window.timed_out = route.window.cancelled;
-    }
-
-    route.recent.count_cancelled_as_abandoned();
-    route.window.count_cancelled_as_abandoned();
 }
