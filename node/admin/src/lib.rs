@@ -3,6 +3,7 @@
 mod breakdown;
 mod client;
 mod fan_out;
+mod releases;
 mod report;
 mod search;
 mod tunnel;
@@ -10,6 +11,7 @@ mod tunnel;
 pub use breakdown::{BREAKDOWN_PATH, BreakdownQuery, PATHS_PATH};
 pub use client::{Client, ClientError, SharedSigner};
 pub use fan_out::{FanOut, Timed};
+pub use releases::{MemberRelease, Outdated, check_releases};
 pub use report::direct::{DirectCallReport, DirectCallsReport};
 pub use report::exposure::{ExposureReport, OpenPortReport};
 pub use report::home::{HeldReport, HomeReport, HomeSource};

@@ -131,7 +131,7 @@ impl<'m> Mesh<'m> {
             place: instance.place(),
             instance: instance.instance.to_string(),
             container: instance.labels.get(CONTAINER_LABEL).map(str::to_owned),
-            local_callers: instance.home.unwrap_or_default().has_local_callers,
+            local_callers: instance.home.has_local_callers,
             other_names: if instance.is_outside(self.declared) { other_names.collect() } else { Vec::new() },
         }
     }
@@ -197,7 +197,7 @@ mod tests {
         Endpoint {
             protocol,
             labels: labels.iter().chain(volumes).map(|key| (*key, "true")).chain([(CONTAINER_LABEL, "db-1")]).collect(),
-            home: Some(v1::HomeRecord { has_storage: true, ..Default::default() }),
+            home: v1::HomeRecord { has_storage: true, ..Default::default() },
             target: Some(([10, 0, 0, n], 5432).into()),
             ..endpoint("db", n)
         }

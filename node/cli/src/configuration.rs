@@ -1,7 +1,5 @@
 //! `starling validate` and `starling reload`: check a configuration, and apply it to the running agent.
 
-mod releases;
-
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
@@ -10,6 +8,7 @@ use starling_config::{self as config, ConfigError, ConfigProblem, Host, Loaded, 
 use starling_identity::ca;
 use starling_identity::{Identity, IdentityFiles};
 use starling_proto::Finding;
+use starling_proto::release::PREVIOUS_RELEASE;
 
 use crate::args::{Configuration, Global};
 use crate::failure::{Exit, Failure};
@@ -91,10 +90,11 @@ fn check_releases(global: &Global, loaded: &Loaded) -> Result<(), ConfigError> {
     let key = loaded.key("admin.socket");
     let members: Vec<_> = serde_json::from_slice(&body)
         .map_err(|error| key.problem(format!("the running agent does not list its members: {error}"), "try again"))?;
-    match releases::find_outdated(&members) {
-        Some((cause, hint)) => Err(key.problem(cause, hint).into()),
-        None => Ok(()),
-    }
+    starling_admin::check_releases(&members).map_err(|outdated| {
+        let cause = format!("{outdated}, and this release works only with {PREVIOUS_RELEASE} or later");
+        let hint = format!("upgrade every host to {PREVIOUS_RELEASE} first, or stop the agents of earlier releases");
+        key.problem(cause, hint).into()
+    })
 }
 
 /// Checks that each configured port is free, or belongs to the running agent.

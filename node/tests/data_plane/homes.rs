@@ -271,8 +271,7 @@ async fn home_that_declares_tcp_keeps_its_requests_from_a_newcomer_that_detects_
     let new = start_container(&mesh, &web, "new", two_protocols("new").await.address, "detect").await;
 
     // Until its node has decided, any newcomer with storage is fully held.
-    let has_decided =
-        |endpoint: &Endpoint| endpoint.spiffe.node() == "new" && endpoint.home.is_some_and(|home| home.knows_members);
+    let has_decided = |endpoint: &Endpoint| endpoint.spiffe.node() == "new" && endpoint.home.knows_members;
     eventually("the decision", || {
         new.membership.view().load().services.values().any(|all| all.iter().any(has_decided))
     })

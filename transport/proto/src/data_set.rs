@@ -117,7 +117,7 @@ impl Endpoint {
     /// The data of its instance.
     #[must_use]
     pub fn data_set(&self) -> DataSet {
-        let cluster = self.home.unwrap_or_default().cluster.map(ClusterId);
+        let cluster = self.home.cluster.map(ClusterId);
         DataSet::of(self.spiffe.node(), cluster, |key| self.labels.get(key))
     }
 }

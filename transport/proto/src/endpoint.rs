@@ -178,7 +178,7 @@ pub struct Endpoint {
     /// Route settings published by its owner.
     pub route: Arc<RouteSettings>,
     /// The instance's part in a first-seen home.
-    pub home: Option<v1::HomeRecord>,
+    pub home: v1::HomeRecord,
     /// The other endpoints of the instance, if this is its default port.
     pub further_ports: Arc<[Self]>,
 }

@@ -208,20 +208,20 @@ impl Endpoint {
     /// Whether the instance has data that outlives its program.
     #[must_use]
     pub fn has_storage(&self) -> bool {
-        self.home.unwrap_or_default().has_storage
+        self.home.has_storage
     }
 
     /// Whether the instance gets the TCP connections of a service that has data, so that a newcomer must not share them.
     #[must_use]
     pub fn keeps_data(&self) -> bool {
-        let is_in_home = self.home.unwrap_or_default().is_member;
+        let is_in_home = self.home.is_member;
         (is_in_home || self.has_storage()) && self.may_be_database() && !self.is_held_for_tcp()
     }
 
     /// Whether the service is known to get TCP connections that are not HTTP.
     #[must_use]
     pub fn has_connections(&self) -> bool {
-        self.all_ports().any(|port| port.protocol == Protocol::Tcp) || self.home.unwrap_or_default().has_connections
+        self.all_ports().any(|port| port.protocol == Protocol::Tcp) || self.home.has_connections
     }
 
     /// The place of the instance.

@@ -97,9 +97,6 @@ pub type IndexMap<K, V> = indexmap::IndexMap<K, V, foldhash::fast::RandomState>;
 /// Calico, Cilium and Tailscale do not use.
 pub const SOCKET_MARK: u32 = 0x77;
 
-/// Reason given for a member that is too old for queries of the history. Such a version also ignores routes.
-pub const NO_HISTORY: &str = "its version keeps no history";
-
 /// The most similar word of `known`, for the hints of errors. At most a third of the letters may differ.
 pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let limit = (word.chars().count() / 3).max(1);

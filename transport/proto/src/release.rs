@@ -7,7 +7,10 @@ pub const PROTOCOL: u32 = 6;
 
 /// The oldest release that works together with this one.
 pub const PREVIOUS_RELEASE: &str = "0.5.0";
-crate::until_protocol!(6, "set `PREVIOUS_RELEASE` to the last release, also in deploy/package/preinst");
+crate::until_protocol!(
+    6,
+    "set `PREVIOUS_RELEASE` to the last release, also in deploy/package/preinst and in the chart"
+);
 
 /// Whether this program works with a peer. `protocol` is 0 if the peer has sent none, and `version` is its version text.
 #[must_use]
@@ -15,10 +18,18 @@ pub fn is_supported(protocol: u32, version: &str) -> bool {
     // 0.5.0 has the same number as 0.4.0, and sends it only in its node record.
     crate::until_protocol!(6, "delete the comparison of versions");
     if protocol < 6 {
-        return version.starts_with("0.5.");
+        return is_supported_version(version);
     }
 
     protocol >= PROTOCOL - 1
+}
+
+/// Whether a version text is that of [`PREVIOUS_RELEASE`] or a later one. For reports that have no protocol number.
+#[must_use]
+pub fn is_supported_version(version: &str) -> bool {
+    let major_and_minor =
+        |version: &str| version.split('.').map_while(|number| number.parse().ok()).take(2).collect::<Vec<u32>>();
+    major_and_minor(version) >= major_and_minor(PREVIOUS_RELEASE)
 }
 
 /// Marks code that exists only for the previous release. The build fails here once [`PROTOCOL`] exceeds the number.
@@ -37,7 +48,8 @@ mod tests {
 
     #[test]
     fn previous_and_later_releases_are_supported() {
-        let peers = [(5, "0.5.0"), (5, "0.5.1"), (0, "0.5.0"), (PROTOCOL, ""), (PROTOCOL + 2, "1.0.0")];
+        let peers =
+            [(5, "0.5.0"), (5, "0.5.1"), (0, "0.5.0"), (0, "0.10.0-rc.1"), (PROTOCOL, ""), (PROTOCOL + 2, "1.0.0")];
         for (protocol, version) in peers {
             assert!(is_supported(protocol, version), "{protocol} {version}");
         }

@@ -36,7 +36,7 @@ pub fn endpoint(service: &str, n: u8) -> Endpoint {
         weight: 100,
         tier: 0,
         route: Arc::default(),
-        home: Some(crate::mesh::v1::HomeRecord::default()),
+        home: crate::mesh::v1::HomeRecord::default(),
         further_ports: Arc::default(),
     }
 }

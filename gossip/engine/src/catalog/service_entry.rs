@@ -38,7 +38,7 @@ pub struct ServiceEntry {
     pub default_port: PortEntry,
     further_ports: Vec<PortEntry>,
     pod: Option<Box<PodInfo>>,
-    home: Option<v1::HomeRecord>,
+    home: v1::HomeRecord,
 }
 
 /// A port of an instance.
@@ -100,7 +100,7 @@ impl ServiceEntry {
 
         Ok(Some(Self {
             pod: record.pod.map(|pod| PodInfo::from_record(&pod, &service).into()),
-            home: record.home,
+            home: record.home.unwrap_or_default(),
             service,
             instance,
             name,

@@ -29,7 +29,7 @@ pub(super) struct Epoch {
 
 impl Epoch {
     pub(super) fn of(endpoint: &Endpoint) -> Self {
-        let record = endpoint.home.unwrap_or_default();
+        let record = endpoint.home;
         Self { generation: record.generation, since_ms: record.since_ms }
     }
 
@@ -215,18 +215,18 @@ impl FirstSeen {
 
     /// Whether the node of this instance can name all members.
     pub(super) fn is_known_at(&self, endpoint: &Endpoint) -> bool {
-        endpoint.home.unwrap_or_default().knows_members && Epoch::of(endpoint) == self.epoch
+        endpoint.home.knows_members && Epoch::of(endpoint) == self.epoch
     }
 
     /// Learns from the instances of other nodes.
     pub(super) fn observe(&mut self, offers: Offers<'_>) {
         for endpoint in offers.others {
             self.advance(Epoch::of(endpoint));
-            self.has_connections |= endpoint.home.unwrap_or_default().has_connections;
+            self.has_connections |= endpoint.home.has_connections;
         }
 
         for endpoint in offers.others {
-            let record = endpoint.home.unwrap_or_default();
+            let record = endpoint.home;
 
             if !self.exists() && !record.has_storage {
                 // Stored data of 0.4.0 also lists instances that need no home.
@@ -246,8 +246,7 @@ impl FirstSeen {
         }
 
         let epoch = self.epoch;
-        let is_member =
-            |endpoint: &&Endpoint| endpoint.home.unwrap_or_default().is_member && Epoch::of(endpoint) == epoch;
+        let is_member = |endpoint: &&Endpoint| endpoint.home.is_member && Epoch::of(endpoint) == epoch;
         for endpoint in offers.serving_elsewhere().filter(is_member) {
             self.add_endpoint(endpoint);
         }

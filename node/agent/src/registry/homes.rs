@@ -278,7 +278,7 @@ fn members_to_ask<'v>(
     asked.truncate(MAX_ASKED);
 
     // The best source is a node with an instance that has the highest epoch, and knows its members.
-    let rank = |instance: &Endpoint| (Epoch::of(instance), instance.home.unwrap_or_default().knows_members);
+    let rank = |instance: &Endpoint| (Epoch::of(instance), instance.home.knows_members);
     let instances = view.services.get(service).into_iter().flat_map(|instances| instances.iter());
     let ranks: BTreeMap<_, _> = instances.map(|instance| (instance.key.node, rank(instance))).collect();
     others.retain(|member| may_run(member) && (asked.is_empty() || ranks.contains_key(&member.id)));

@@ -6,13 +6,13 @@ use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow};
 use axum::body::Body;
 use bytes::Bytes;
 use hyper::client::conn::http1;
 use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
-use serde::Deserialize;
+use starling_admin::{MemberRelease, Outdated, check_releases};
 use starling_host::task::spawn;
 use starling_proto::release::PREVIOUS_RELEASE;
 use tokio::net::TcpStream;
@@ -20,17 +20,6 @@ use tokio::net::TcpStream;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// In bytes.
 const MAX_RESPONSE: usize = 64 << 20;
-const MAX_NAMED_MEMBERS: usize = 10;
-
-/// The fields of a member that every release reports.
-#[derive(Deserialize)]
-struct Member {
-    name: String,
-    state: String,
-    /// Empty until the member's record has arrived.
-    version: String,
-    this: bool,
-}
 
 /// Fails if the agent at this admin port, or a member that it sees up, is older than the previous release.
 ///
@@ -38,40 +27,19 @@ struct Member {
 pub(super) async fn check_versions(admin_port: u16) -> anyhow::Result<()> {
     let members =
         tokio::time::timeout(TIMEOUT, members(admin_port)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    check(&members.with_context(|| format!("cannot read the version of the running agent at port {admin_port}"))?)
-}
+    let members =
+        members.with_context(|| format!("cannot read the version of the running agent at port {admin_port}"))?;
 
-fn check(members: &[Member]) -> anyhow::Result<()> {
-    let is_up = |member: &&Member| member.this || matches!(member.state.as_str(), "alive" | "suspect");
-    let is_too_old = |member: &&Member| !member.version.is_empty() && precedes_previous_release(&member.version);
-    let too_old: Vec<_> = members.iter().filter(is_up).filter(is_too_old).collect();
-
-    if let Some(agent) = too_old.iter().find(|member| member.this) {
-        bail!("the running agent is {}; upgrade the chart to {PREVIOUS_RELEASE} first", agent.version);
-    }
-
-    let mut names: Vec<_> = too_old.iter().map(|member| format!("{} runs {}", member.name, member.version)).collect();
-    if names.len() > MAX_NAMED_MEMBERS {
-        names.truncate(MAX_NAMED_MEMBERS);
-        names.push(format!("and {} more", too_old.len() - MAX_NAMED_MEMBERS));
-    }
-    ensure!(
-        names.is_empty(),
-        "{}; upgrade all members to {PREVIOUS_RELEASE} first, and replace the pods that have older sidecars",
-        names.join(", ")
-    );
-    Ok(())
-}
-
-/// Neither the member list nor the metrics have a protocol number, so the version decides.
-fn precedes_previous_release(version: &str) -> bool {
-    let numbers =
-        |version: &str| version.split('.').map_while(|number| number.parse().ok()).take(2).collect::<Vec<u32>>();
-    numbers(version) < numbers(PREVIOUS_RELEASE)
+    check_releases(&members).map_err(|outdated| match outdated {
+        Outdated::Agent(_) => anyhow!("{outdated}; upgrade the chart to {PREVIOUS_RELEASE} first"),
+        Outdated::Members(_) => anyhow!(
+            "{outdated}; upgrade all members to {PREVIOUS_RELEASE} first, and replace the pods that have older sidecars"
+        ),
+    })
 }
 
 /// Empty if no agent listens on the port.
-async fn members(port: u16) -> anyhow::Result<Vec<Member>> {
+async fn members(port: u16) -> anyhow::Result<Vec<MemberRelease>> {
     if let Some(json) = get(port, "/v1/members").await? {
         return Ok(serde_json::from_slice(&json)?);
     }
@@ -81,14 +49,7 @@ async fn members(port: u16) -> anyhow::Result<Vec<Member>> {
     let metrics = String::from_utf8_lossy(&metrics);
     let build_info = metrics.lines().find(|line| line.starts_with("starling_build_info{"));
     let version = build_info.and_then(|line| line.split_once("version=\"")?.1.split('"').next());
-
-    let agent = version.map(|version| Member {
-        name: String::new(),
-        state: String::new(),
-        version: version.to_owned(),
-        this: true,
-    });
-    Ok(agent.into_iter().collect())
+    Ok(version.map(MemberRelease::of_agent).into_iter().collect())
 }
 
 /// `None` if the port is closed, or if the response is an error.

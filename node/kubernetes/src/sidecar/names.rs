@@ -226,11 +226,7 @@ mod tests {
     }
 
     fn vm(protocol: Protocol) -> Endpoint {
-        Endpoint {
-            protocol,
-            home: Some(HomeRecord { has_storage: true, ..HomeRecord::default() }),
-            ..endpoint("db.shop", 9)
-        }
+        Endpoint { protocol, home: HomeRecord { has_storage: true, ..HomeRecord::default() }, ..endpoint("db.shop", 9) }
     }
 
     fn pod(host: u8, cluster: u32) -> Endpoint {
@@ -238,7 +234,7 @@ mod tests {
             spiffe: format!("spiffe://test.example/node/node{host}.starling.pod").parse().unwrap(),
             target: Some(([10, 0, 0, host], 80).into()),
             protocol: Protocol::Tcp,
-            home: Some(HomeRecord { has_storage: true, cluster: Some(cluster), ..HomeRecord::default() }),
+            home: HomeRecord { has_storage: true, cluster: Some(cluster), ..HomeRecord::default() },
             ..endpoint("db.shop", host)
         }
     }

@@ -120,8 +120,6 @@ pub struct Quota {
     pub limits: Vec<Arc<Limit>>,
     /// Valid values that probably mean something else.
     pub warnings: Vec<Finding>,
-    /// The document has `overrides`, `burst` or `headers`, which earlier versions cannot read.
-    pub has_plans: bool,
 }
 
 /// The requests that a limit allows one key.
@@ -224,10 +222,7 @@ impl Quota {
             limits.push(Arc::new(limit));
         }
 
-        let has_plan = |limit: &Value| limit.get("overrides").or_else(|| limit.get("burst")).is_some();
-        let has_plans = body.spec.get("headers").is_some()
-            || body.spec["limits"].as_array().is_some_and(|limits| limits.iter().any(has_plan));
-        if errors.is_empty() { Ok(Self { service, limits, warnings, has_plans }) } else { Err(errors) }
+        if errors.is_empty() { Ok(Self { service, limits, warnings }) } else { Err(errors) }
     }
 }
 

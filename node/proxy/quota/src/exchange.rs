@@ -126,7 +126,7 @@ impl Exchange {
         }
     }
 
-    /// Sets the services that this node serves only as a backend of their routes. Older versions do not expect its reports.
+    /// Sets the services that this node serves only as a backend of their routes. A member that lacks the route does not expect its reports.
     pub fn set_routed(&mut self, services: BTreeSet<ServiceName>) {
         self.routed = services;
     }

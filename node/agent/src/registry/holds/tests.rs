@@ -204,7 +204,7 @@ impl Node {
         Some(Endpoint {
             protocol: Protocol::Tcp,
             labels: labels.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| (key, "true")).collect(),
-            home: Some(v1::HomeRecord { has_storage: kind != Cache, ..home }),
+            home: v1::HomeRecord { has_storage: kind != Cache, ..home },
             ..endpoint("db", n)
         })
     }

@@ -23,12 +23,12 @@ impl Fixture {
 }
 
 fn vm(protocol: Protocol) -> Endpoint {
-    let home = Some(HomeRecord { has_storage: true, ..HomeRecord::default() });
+    let home = HomeRecord { has_storage: true, ..HomeRecord::default() };
     Endpoint { protocol, home, ..endpoint("orders.shop", 9) }
 }
 
 fn in_cluster(cluster: u32, number: u8, protocol: Protocol) -> Endpoint {
-    let home = Some(HomeRecord { has_storage: true, cluster: Some(cluster), ..HomeRecord::default() });
+    let home = HomeRecord { has_storage: true, cluster: Some(cluster), ..HomeRecord::default() };
     Endpoint { protocol, home, ..meshed(number) }
 }
 
@@ -114,7 +114,7 @@ fn lost_pod_leads_no_connection_to_the_other_store() {
     fixture.offer(&[vm(Protocol::Detect)]);
     assert_eq!(fixture.upstreams(), Some(vec![connections_to(Some(1))]));
 
-    let home = Some(HomeRecord { has_storage: true, has_connections: true, ..HomeRecord::default() });
+    let home = HomeRecord { has_storage: true, has_connections: true, ..HomeRecord::default() };
     fixture.offer(&[Endpoint { home, ..vm(Protocol::Detect) }]);
     assert_eq!(fixture.upstreams(), None, "kube-proxy reaches the pod");
 }
