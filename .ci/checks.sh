@@ -50,8 +50,8 @@ releases_of() {
   local list=tests/compat/releases.txt
 
   case $1 in
-    upgrade | stacks:released* | kubernetes:upgrade) cat "$list" ;;
-    stacks:links | package:connections) tail -n 2 "$list" ;;
+    upgrade | stacks:released*) cat "$list" ;;
+    stacks:links | package:connections | kubernetes:upgrade) tail -n 2 "$list" ;;
     operations | stacks:takeover | package:package | package:containers | package:databases | kubernetes:*) tail -n 1 "$list" ;;
   esac
 }

@@ -67,8 +67,7 @@ pub struct StatusReport {
     #[serde(serialize_with = "seconds")]
     pub certificate_expires: Timestamp,
     /// All ports that the agent holds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ports: Option<Vec<u16>>,
+    pub ports: Vec<u16>,
     /// Earlier processes of this node that finish their open calls, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired: Vec<RetiredReport>,
@@ -329,8 +328,7 @@ pub struct CallsReport {
     /// The calls. Paths that differ only in numbers and ids count as one.
     pub calls: Vec<CallReport>,
     /// Connections to pods around the mesh.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub direct: Option<DirectCallsReport>,
+    pub direct: DirectCallsReport,
 }
 
 /// One kind of call.

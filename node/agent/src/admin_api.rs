@@ -215,7 +215,7 @@ impl Source for AdminApi {
             quic: node_metrics::quic_refusals(&self.state.tls),
             rejected: self.state.with_status(node_metrics::rejections).unwrap_or_default(),
             certificate_expires: reports::timestamp_of(self.state.proxy.identity.load().not_after()),
-            ports: Some(self.state.bound_ports().into_iter().collect()),
+            ports: self.state.bound_ports().into_iter().collect(),
             retired: self.state.retired.borrow().values().cloned().collect(),
         }
     }
@@ -335,7 +335,7 @@ impl Source for AdminApi {
         let mut calls: Vec<CallReport> = calls.into_iter().map(report).collect();
         calls.sort();
 
-        let direct = Some(Arc::unwrap_or_clone(self.state.direct_calls.load_full()));
+        let direct = Arc::unwrap_or_clone(self.state.direct_calls.load_full());
         CallsReport { since: at(began.clamp(now - Duration::from_hours(1), now)), incomplete, calls, direct }
     }
 

@@ -255,7 +255,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         target: endpoint.target,
         strict: endpoint.is_strict() && !endpoint.is_held(),
         standby: endpoint.is_standby(),
-        place: Some(endpoint.place()),
+        place: endpoint.place(),
         knows_homes: true,
         further_ports: Vec::new(),
     }

@@ -13,7 +13,7 @@ use starling_proto::{
 /// `endpoints` are those of the home's service, and empty if the mesh does not know it.
 pub fn check_home(home: &HomeDocument, endpoints: &[EndpointReport]) -> Result<(), Refusal> {
     let Home::Places(places) = &home.home else { return Ok(()) };
-    let offered: BTreeSet<&Place> = endpoints.iter().filter_map(|endpoint| endpoint.place.as_ref()).collect();
+    let offered: BTreeSet<&Place> = endpoints.iter().map(|endpoint| &endpoint.place).collect();
     if let Some(empty) = places.iter().find(|place| !offered.iter().any(|other| place.matches(other))) {
         return Err(refuse_empty_place(home, empty, &offered));
     }
@@ -26,7 +26,7 @@ pub fn check_home(home: &HomeDocument, endpoints: &[EndpointReport]) -> Result<(
     // A held instance is published as strict, whatever its health check.
     let strict = endpoints.iter().filter(|endpoint| endpoint.strict && !endpoint.is_held());
     let left_out: BTreeSet<&Place> =
-        strict.filter_map(|endpoint| endpoint.place.as_ref()).filter(|place| !home.home.contains(place)).collect();
+        strict.map(|endpoint| &endpoint.place).filter(|place| !home.home.contains(place)).collect();
     if left_out.is_empty() {
         return Ok(());
     }
@@ -44,7 +44,7 @@ fn has_separate_copies(place: &Place, endpoints: &[EndpointReport]) -> bool {
         is_opaque && !is_exempt && endpoint.state != EndpointState::Draining
     };
 
-    let copies = endpoints.iter().filter(|endpoint| endpoint.place.as_ref() == Some(place)).filter(may_have_own_data);
+    let copies = endpoints.iter().filter(|endpoint| endpoint.place == *place).filter(may_have_own_data);
     let data: BTreeSet<_> =
         copies.map(|copy| (copy.labels.contains_key(CONTAINER_LABEL), copy.labels.get(VOLUMES_LABEL))).collect();
     data.len() > 1
@@ -83,7 +83,7 @@ pub fn with_cluster(place: &Place, endpoints: &[EndpointReport], declared: Optio
         return Ok(place.clone());
     }
 
-    let mut candidates: BTreeSet<&Place> = endpoints.iter().filter_map(|endpoint| endpoint.place.as_ref()).collect();
+    let mut candidates: BTreeSet<&Place> = endpoints.iter().map(|endpoint| &endpoint.place).collect();
     if let Some(Home::Places(places)) = declared {
         candidates.extend(places);
     }
@@ -116,8 +116,7 @@ pub fn changed_homes(present: &Store, signed: &[Document]) -> Vec<HomeDocument> 
 pub fn unsettled_places<'e>(home: &Home, endpoints: &'e [EndpointReport]) -> BTreeSet<&'e Place> {
     let mut unsettled = BTreeSet::new();
     for endpoint in endpoints {
-        let Some(place) = &endpoint.place else { continue };
-
+        let place = &endpoint.place;
         let is_served = !endpoint.is_held() && !endpoint.labels.contains_key(HELD_TCP_LABEL);
         let is_settled = if home.contains(place) { is_served } else { endpoint.is_held() };
         if !is_settled {
@@ -137,7 +136,7 @@ mod tests {
     use crate::fixture::{apply, orders, ready_endpoint, store};
 
     fn endpoint(place: &str) -> EndpointReport {
-        EndpointReport { node: place.to_owned(), place: Some(place.parse().unwrap()), ..ready_endpoint() }
+        EndpointReport { node: place.to_owned(), place: place.parse().unwrap(), ..ready_endpoint() }
     }
 
     fn labelled(place: &str, label: &str) -> EndpointReport {

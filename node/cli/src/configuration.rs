@@ -108,9 +108,7 @@ fn check_ports(global: &Global, loaded: &mut Loaded) -> Result<(), ConfigError> 
 
     let mut own_ports = starling_agent::listener_ports(&status.ways);
     own_ports.extend([status.node.address.port(), status.node.gossip_port]);
-    // The status report of an older agent lacks these ports.
-    let configured = [loaded.config.admin.listen.map(|listen| listen.address.port()), loaded.config.mesh.link_port];
-    own_ports.extend(status.ports.unwrap_or_else(|| configured.into_iter().flatten().collect()));
+    own_ports.extend(status.ports);
     starling_agent::check_addresses(loaded, &own_ports)
 }
 

@@ -38,8 +38,7 @@ pub(crate) fn last_seen(call: &DirectCallReport) -> String {
 /// Keeps the latest report of each caller and port, and warns of nodes that may have missed some.
 pub(crate) fn merge(reports: &[(String, CallsReport)]) -> Vec<DirectCallReport> {
     let mut calls = Vec::new();
-    for (node, report) in reports {
-        let Some(direct) = &report.direct else { continue };
+    for (node, CallsReport { direct, .. }) in reports {
         calls.extend(direct.calls.iter().cloned());
         if direct.incomplete {
             output::report(&Finding::warning(format!("{node} could not record all direct callers")));

@@ -104,7 +104,7 @@ impl Source for FakeNode {
             "ways": [{ "name": "dns", "address": "127.0.0.1:5391", "state": "bound" }],
             "gossip": { "sent": 11, "dropped": 0 }, "quic": { "streams": 4 }, "rejected": { "replay": 3, "signature": 0 },
             "hop": { "connections": { "quic": 6, "tcp": 1 }, "by_tcp": ["web-2"] },
-            "certificate_expires": "2100-01-01T00:00:00.5Z",
+            "certificate_expires": "2100-01-01T00:00:00.5Z", "ports": [7946, 7947],
         }))
     }
 
@@ -151,7 +151,12 @@ impl Source for FakeNode {
     }
 
     fn calls(&self) -> CallsReport {
-        CallsReport { since: Timestamp::UNIX_EPOCH, incomplete: false, calls: Vec::new(), direct: None }
+        CallsReport {
+            since: Timestamp::UNIX_EPOCH,
+            incomplete: false,
+            calls: Vec::new(),
+            direct: starling_admin::DirectCallsReport::default(),
+        }
     }
 
     async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {
@@ -160,7 +165,7 @@ impl Source for FakeNode {
                 Ok(RemoteResponse::Nonce(RemoteNonce { nonce: "AAAA".to_owned(), node: NodeId::from_bytes([1; 16]) }))
             }
             _ if member == "b" => {
-                Ok(RemoteResponse::Body(200, r#"{"since":"2026-12-24T18:00:00Z","incomplete":true,"calls":[]}"#.into()))
+                Ok(RemoteResponse::Body(200, r#"{"since":"2026-12-24T18:00:00Z","incomplete":true,"calls":[],"direct":{"incomplete":false,"calls":[]}}"#.into()))
             }
             _ => Err(RemoteError::Refused { node: member.to_owned(), reason: "this key may not read here".to_owned() }),
         }

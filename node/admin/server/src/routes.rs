@@ -130,9 +130,7 @@ async fn calls(State(node): State<Node>, readable: Option<Extension<ReadableName
     let mut report = node.calls();
     if let Some(Extension(ReadableNamespaces(Some(namespaces)))) = readable {
         report.calls.retain(|call| namespaces.iter().any(|namespace| namespace == call.dst.namespace()));
-        if let Some(direct) = &mut report.direct {
-            direct.calls.retain(|call| namespaces.iter().any(|namespace| namespace == call.dst.namespace()));
-        }
+        report.direct.calls.retain(|call| namespaces.iter().any(|namespace| namespace == call.dst.namespace()));
     }
 
     Json(report).into_response()

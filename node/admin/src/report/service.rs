@@ -163,7 +163,7 @@ pub struct EndpointReport {
     /// The program responds, but does not pass a strict health check. `state` is then `unhealthy`.
     pub standby: bool,
     /// The place of its instance.
-    pub place: Option<Place>,
+    pub place: Place,
     /// Always true. Without it, commands of 0.5.0 refuse to declare a home.
     #[serde(default)]
     pub knows_homes: bool,

@@ -92,7 +92,7 @@ pub(crate) async fn plan(global: &Global, present: &Store, manifests: &[Manifest
             output::report(&Finding::warning(refusal.message).with_hint(hint));
         }
 
-        let places = endpoints.iter().filter_map(|endpoint| endpoint.place.as_ref());
+        let places = endpoints.iter().map(|endpoint| &endpoint.place);
         let held: BTreeSet<&Place> = places.filter(|place| !home.home.contains(place)).collect();
         let held = if held.is_empty() { "no instance".to_owned() } else { node_list(held) };
         eprintln!("{}: {held} would be held", HomeDocument::name_for(&home.service));

@@ -114,7 +114,7 @@ pub(super) fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
             eprintln!("{node} has recorded calls only since {}", ago(report.since));
         }
         // Unlike other calls, direct calls do not survive a restart.
-        if let Some(since) = report.direct.and_then(|direct| direct.since)
+        if let Some(since) = report.direct.since
             && since.as_second() > report.since.as_second() + 60
         {
             eprintln!("{node} has recorded direct callers only since {}", ago(since));
@@ -286,7 +286,7 @@ mod tests {
                 since: Timestamp::UNIX_EPOCH,
                 incomplete: false,
                 calls: vec![call.clone()],
-                direct: None,
+                direct: starling_admin::DirectCallsReport::default(),
             };
             ("a".to_owned(), report)
         };

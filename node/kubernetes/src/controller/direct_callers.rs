@@ -52,7 +52,7 @@ impl DirectCallers {
             let remote = client.clone().at(&source.node, Arc::new(keys.signing_key(&source.namespace)));
             report.asked = Some(Instant::now());
             if let Ok(Ok(calls)) = tokio::time::timeout(QUERY_TIMEOUT, remote.calls()).await {
-                report.calls = calls.direct.map_or_default(|direct| direct.calls);
+                report.calls = calls.direct.calls;
             }
         });
         join_all(queries).await;

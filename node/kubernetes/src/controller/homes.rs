@@ -102,7 +102,7 @@ impl HomeFacts {
         let is_serving =
             |endpoint: &&EndpointReport| !endpoint.is_held() && !endpoint.labels.contains_key(HELD_TCP_LABEL);
         let serving = self.endpoints.get(service)?.iter().filter(is_serving);
-        let places: Vec<_> = serving.filter_map(|endpoint| endpoint.place.clone()).collect();
+        let places: Vec<_> = serving.map(|endpoint| endpoint.place.clone()).collect();
         (!places.is_empty()).then_some(places)
     }
 

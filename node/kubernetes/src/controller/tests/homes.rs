@@ -23,7 +23,9 @@ fn in_service(name: &str) -> Resource {
 fn facts(cluster: u8) -> HomeFacts {
     let endpoint = |place: String| -> EndpointReport {
         let endpoint = json!({"node": "n", "zone": "", "address": "127.0.0.1:7947", "state": "ready", "load": 0,
-            "chosen": true, "why": "", "labels": {}, "place": place, "knows_homes": true});
+            "chosen": true, "why": "", "labels": {}, "place": place, "accusers": 0, "slow_start": 1.0, "tier": 0,
+            "instance": "n", "port": 5432, "port_name": "", "protocol": "tcp", "strict": false, "standby": false,
+            "further_ports": []});
         serde_json::from_value(endpoint).unwrap()
     };
     let pods = (1..=3).flat_map(|id| [format!("shop/db@{id}"), format!("shop/db-rw@{id}")]);
@@ -186,7 +188,7 @@ fn first_seen_home_moves_from_a_host_but_not_from_another_cluster() {
 fn held_cluster_does_not_take_a_home_that_its_new_agent_has_not_reported() {
     let mut facts = facts(EAST);
     for endpoint in facts.endpoints.values_mut().flatten() {
-        if endpoint.place != "shop/db@2".parse().ok() {
+        if endpoint.place != "shop/db@2".parse().unwrap() {
             endpoint.labels.insert(HELD_LABEL.to_owned(), "true".to_owned());
         }
     }
