@@ -15,7 +15,7 @@ use super::fleet::{
 };
 
 fn epochs(keys: &[HeldKey]) -> Vec<u32> {
-    keys.iter().filter(|key| key.fingerprint.is_some()).map(|key| key.epoch).collect()
+    keys.iter().map(|key| key.epoch).collect()
 }
 
 #[tokio::test]

@@ -130,7 +130,7 @@ async fn control_requests_are_served_only_for_members() {
     a.wait_for_view("b", |view| alive(view) == 2).await;
     let send = async |tls, kind| fleet::send_control(tls, &a, kind).await;
     let owner = a.membership.id().to_bytes();
-    let pull = || Some(Request::Pull(v1::Pull { keys: vec![], owner: owner.clone() }));
+    let pull = || Some(Request::Pull(v1::Pull { owner: owner.clone() }));
     let Some(Response::Pulled(pulled)) = send(&b.tls, pull()).await else { panic!("no values") };
     let keys: Vec<_> = pulled.values.iter().map(|value| &*value.key).collect();
     assert_eq!(keys, ["node", "svc/default/web/0"]);
