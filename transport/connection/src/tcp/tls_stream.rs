@@ -351,6 +351,15 @@ mod tests {
         }
     }
 
+    /// QUIC uses the same TLS settings.
+    #[tokio::test]
+    async fn key_exchange_withstands_quantum_computers() {
+        let [client, _server] = pair(Alpn::Data).await;
+
+        let group = client.connection.negotiated_key_exchange_group().map(rustls::crypto::SupportedKxGroup::name);
+        assert_eq!(group, Some(rustls::NamedGroup::X25519MLKEM768));
+    }
+
     /// A resumed session would not verify the peer again.
     #[tokio::test]
     async fn server_sends_no_session_ticket() {
