@@ -171,6 +171,15 @@ impl<'de> Visitor<'de> for ContentVisitor {
         Ok(Content::Scalar(value.into()))
     }
 
+    /// JSON has no integers of this size.
+    fn visit_u128<E: serde::de::Error>(self, value: u128) -> Result<Content, E> {
+        self.visit_f64(value as f64)
+    }
+
+    fn visit_i128<E: serde::de::Error>(self, value: i128) -> Result<Content, E> {
+        self.visit_f64(value as f64)
+    }
+
     fn visit_f64<E>(self, value: f64) -> Result<Content, E> {
         Ok(Content::Scalar(value.into()))
     }
@@ -284,6 +293,12 @@ mod tests {
         ] {
             assert_eq!(documents[0].line_of(path), line, "{path}");
         }
+    }
+
+    #[test]
+    fn integer_beyond_64_bits_is_a_number() {
+        let documents = parse("a: 10000000000000000000000\nb: -10000000000000000000000\n").unwrap();
+        assert_eq!(documents[0].to_value(), serde_json::json!({ "a": 1e22, "b": -1e22 }));
     }
 
     #[test]
