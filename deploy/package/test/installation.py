@@ -92,10 +92,14 @@ def copy_identity(machine: Machine, network: MachineNetwork, name: str) -> None:
     machine.shell("install -D -o starling -m 600 -t /etc/starling/identity /root/identity/*")
 
 
-def start(machine: Machine, network: MachineNetwork, configuration: str) -> None:
-    """Starts the agent, with two other machines as its seeds."""
+def configure(machine: Machine, network: MachineNetwork, configuration: str) -> None:
+    """Writes the configuration, with two other machines as the seeds."""
     seeds = [f"{other.address}:7947" for other in network.hosts.values() if other is not machine][:2]
     machine.write("/etc/starling/starling.toml", f"[mesh]\nseeds = {json.dumps(seeds)}\n{configuration}")
+
+
+def start(machine: Machine, network: MachineNetwork, configuration: str) -> None:
+    configure(machine, network, configuration)
     machine.shell("starling validate && systemctl start starling")
 
 

@@ -5,7 +5,7 @@ import socket
 from collections import namedtuple
 
 import pytest
-from installation import agent_status, change_release, install, join, paused_connections
+from installation import agent_status, change_release, configure, copy_identity, install, issue, join, paused_connections
 from testnet import MAX_WAIT_SECONDS, ROOT, CommandFailed, until
 
 pytestmark = pytest.mark.sequential
@@ -227,7 +227,10 @@ def test_connection_and_stream_survive_a_rollback_and_the_upgrade(network, packa
 def test_upgrade_is_refused_while_an_old_agent_runs(network, packages, listener, starling):
     machine = network.add("laggard")
     install(machine, packages.released("0.4.0"))
-    join(starling, machine, network, ["late"], "")
+    issue(starling, network, machine.name, ["late"])
+    copy_identity(machine, network, machine.name)
+    # It has no seeds yet, because an agent that the members refuse never becomes active.
+    machine.shell("systemctl start starling")
     machine.copy(packages.archive, "/root/starling.tar.gz")
     files = "sha256sum /usr/bin/starling /usr/lib/systemd/system/starling*.service && dpkg-query --show starling"
     before = machine.shell(files)
@@ -243,6 +246,6 @@ def test_upgrade_is_refused_while_an_old_agent_runs(network, packages, listener,
     assert '"0.4.0"' in until("the old agent responds", lambda: agent_status(machine), CommandFailed)
 
     machine.shell("systemctl stop starling")
+    configure(machine, network, "")
     install(machine, packages.current)
-    machine.shell("systemctl start starling")
     until("the host is a member", lambda: machine.shell("starling endpoints db | grep -w ready"), CommandFailed)
