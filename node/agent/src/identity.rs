@@ -108,8 +108,9 @@ impl IdentityManager {
             let is_current = is_valid && fallback != Some(identity.fingerprint());
             let left =
                 if is_current { identity.not_after().duration_since(wall).unwrap_or_default() } else { Duration::ZERO };
-            let needs_renewal =
-                !is_current || (self.is_renewal_due(&identity, wall) && (is_steady || left < CLOCK_SETTLE_TIME));
+            let needs_renewal = !is_current
+                || self.is_unrecognizable_enroller(&identity)
+                || (self.is_renewal_due(&identity, wall) && (is_steady || left < CLOCK_SETTLE_TIME));
             if !needs_renewal || !self.has_enroller() || !backoff.is_due(left, now) {
                 continue;
             }
@@ -127,6 +128,11 @@ impl IdentityManager {
 
     fn has_enroller(&self) -> bool {
         self.state.membership.documents().load().mesh().is_some_and(|mesh| mesh.spec.enrollers().next().is_some())
+    }
+
+    /// Nodes recognize an enroller by the gossip key in its certificate, which a certificate of 0.1.0 lacks.
+    fn is_unrecognizable_enroller(&self, identity: &Identity) -> bool {
+        !identity.names_gossip_key() && self.state.membership.documents().is_enroller(identity.node_id())
     }
 
     fn is_renewal_due(&self, identity: &Identity, now: SystemTime) -> bool {
@@ -184,10 +190,12 @@ impl IdentityManager {
             // This host's clock is wrong, so it must not issue its own certificate.
             Err(error @ EnrollError::Clock(_)) => return Err(error),
             // Peers reject an enroller without a valid certificate, so an enroller renews its own.
-            Err(error) if !is_valid => match renew_own_certificate(&dir, &request())? {
-                Some(files) => (files, None),
-                None => return Err(error),
-            },
+            Err(error) if !is_valid || self.is_unrecognizable_enroller(&identity) => {
+                match renew_own_certificate(&dir, &request())? {
+                    Some(files) => (files, None),
+                    None => return Err(error),
+                }
+            }
             Err(error) => return Err(error),
         };
         let unusable = |error: &dyn Display| EnrollError::Identity(format!("the renewed certificate: {error}"));

@@ -234,6 +234,11 @@ impl Identity {
         versions.max_by_key(|version| (version.spec.term, version.document.revision())).map(|version| version.spec)
     }
 
+    /// False for a certificate of 0.1.0.
+    pub const fn names_gossip_key(&self) -> bool {
+        self.this.key.is_some()
+    }
+
     /// Did an enroller issue the certificate, as far as the documents of the directory tell? The authority's directory may
     /// have no files of such a node.
     pub fn is_from_enroller(&self) -> bool {

@@ -127,10 +127,7 @@ impl<'o> Upgrade<'o> {
         let ca = self.mesh.ca();
         let owner = ["--dir", &*ca];
         for number in ENROLLERS {
-            let name = format!("node-{number}");
-            let out = self.mesh.host(number).directory().join("identity");
-            let request = ["ca", "enroller", "--name", &name, "--service", "*/*", "--out", &out.display().to_string()];
-            self.starling(version, number, &[&request[..], &owner].concat());
+            self.make_enroller(version, number);
         }
         for (name, role) in [("alice", &["editor", "--namespace", "default"][..]), ("bob", &["operator"])] {
             let key = self.key(name);
@@ -142,6 +139,24 @@ impl<'o> Upgrade<'o> {
         self.apply(version, 1, "orders", ORDERS, owner);
         self.apply(version, 2, "private", PRIVATE, ["--key", &self.key("alice")]);
         self.starling(version, 0, &[&["revoke", "node-5"][..], &owner].concat());
+    }
+
+    /// The new version promotes the running member. The first releases can only write an identity for it.
+    #[track_caller]
+    fn make_enroller(&self, version: Version, number: usize) {
+        let ca = self.mesh.ca();
+        let request = ["ca", "enroller", "--service", "*/*", "--dir", &*ca];
+        if matches!(version, Version::Old) {
+            let name = format!("node-{number}");
+            let out = self.mesh.host(number).directory().join("identity").display().to_string();
+            self.starling(version, number, &[&request[..], &["--name", &name, "--out", &out]].concat());
+            return;
+        }
+
+        let certificate = || std::fs::read(self.mesh.host(number).directory().join("identity/node.crt")).ok();
+        let before = certificate();
+        self.starling(version, number, &request);
+        wait_until(CONVERGENCE_TIMEOUT, "the enroller replaces its certificate of 0.1.0", || certificate() != before);
     }
 
     /// Two hosts get their certificates from an enroller.
