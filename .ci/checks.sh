@@ -51,8 +51,8 @@ releases_of() {
 
   case $1 in
     upgrade | stacks:released*) cat "$list" ;;
-    stacks:links | package:connections | kubernetes:upgrade) tail -n 2 "$list" ;;
-    operations | stacks:takeover | package:package | package:containers | package:databases | kubernetes:*) tail -n 1 "$list" ;;
+    operations | stacks:links | package:connections | kubernetes:upgrade) tail -n 2 "$list" ;;
+    stacks:takeover | package:package | package:containers | package:databases | kubernetes:*) tail -n 1 "$list" ;;
   esac
 }
 

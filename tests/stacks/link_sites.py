@@ -53,9 +53,10 @@ class Internet(Network):
 class Site(Mesh):
     """Has two gateways and the calling host `front`. No connection gets in before `expose_gateways`."""
 
-    def __init__(self, name, internet, number, binary=STARLING):
+    def __init__(self, name, internet, number, binary=STARLING, gateway_settings=""):
         super().__init__(internet.directory / name, ca_binary=binary)
         self.binary = binary
+        self.gateway_settings = gateway_settings
         self.directory.mkdir()
         self.name = name
         self.internet = internet
@@ -77,6 +78,7 @@ class Site(Mesh):
         for gateway in self.gateways:
             gateway.ip(f"route add default via {self.switch.address}")
             gateway.write("/etc/resolv.conf", f"nameserver {self.internet.switch.address}\n")
+            gateway.write("/etc/starling/conf.d/settings.toml", self.gateway_settings)
             if listens:
                 gateway.write("/etc/starling/conf.d/link.toml", f"mesh.link_port = {LINK_PORT}")
             gateway.start_agent()

@@ -727,6 +727,11 @@ class TestReleased:
                 assert not load.failures()
                 assert_no_get_failed_and_no_post_ran_twice(load, server)
 
+    def test_previous_release_without_bulk_connections_is_not_taken_for_an_old_one(self, internet, west, previous):
+        with Site("moor", internet, 80, previous, gateway_settings='mesh.carrier = "quic"') as site, linked(site, west, 80, listens=False):
+            wait_for_link(west, site)
+            assert wait_for_status(west.front, "orders.shop-at-moor").site == "moor"
+
     @pytest.mark.parametrize(("name", "number", "listens"), [("hill", 60, False), ("lake", 70, True)], ids=["dialer", "listener"])
     def test_old_gateways_are_refused_until_their_upgrade(self, internet, west, east, too_old, name, number, listens):
         with Site(name, internet, number, too_old) as site, Load(east.front, ORDERS) as other_link, linked(site, west, number, listens):

@@ -175,6 +175,31 @@ class ComeAndGo(VisitorOperation):
 
 
 @dataclass(frozen=True)
+class UpgradeOutdatedVisitor(VisitorOperation):
+    """A machine starts with a release that its seed refuses, and becomes a member by its upgrade."""
+
+    def is_possible(self, model):
+        return super().is_possible(model) and not model.hosts[self.via].is_downgraded
+
+    def run(self, shell, model):
+        if shell.testbed.binaries.is_release:
+            return
+
+        self.create_token(shell)
+        shell.create(VISITOR, VISITOR_ADDRESS_NUMBER)
+        machines.install_agent(shell, VISITOR, [f'mesh.seeds = ["{shell.testbed[self.via].address}:7947"]'])
+        shell.run(VISITOR, f"ln -sfn outdated /run/bin/installed && starling join - <token-{VISITOR} && systemctl start --no-block starling")
+
+        is_named = f"""any(.check == "releases" and .state == "warning" and (.found | contains("{VISITOR} (")))"""
+        shell.wait(self.via, f"starling check -o json | jq -e '{is_named}'")
+
+        shell.run(VISITOR, "systemctl stop starling && ln -sfn current /run/bin/installed && systemctl start starling")
+        shell.wait(self.via, f"""starling members -o json | jq -e 'any(.name == "{VISITOR}" and .state == "alive")'""")
+        shell.destroy(VISITOR)
+        self.wait_until_forgotten(shell)
+
+
+@dataclass(frozen=True)
 class StealEnroller(VisitorOperation):
     """After the theft of `b`, either enroller admits a machine, which renews. `b` then joins again as an ordinary host."""
 
@@ -274,4 +299,4 @@ class Replace(IdentityOperation):
         return {self.host}
 
 
-OPERATIONS = [JoinWithNewToken, JoinWithOldToken, Renew, Revoke, RevokeStolenHost, StealEnroller, Unrevoke, Replace, ComeAndGo]
+OPERATIONS = [JoinWithNewToken, JoinWithOldToken, Renew, Revoke, RevokeStolenHost, StealEnroller, Unrevoke, Replace, ComeAndGo, UpgradeOutdatedVisitor]

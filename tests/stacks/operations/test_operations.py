@@ -8,7 +8,7 @@ import pytest
 from container_hosts import engine_path
 from testnet import ROOT, run
 from testnet.installing import INSTALL_TIMEOUT
-from testnet.releases import COMMITS, PREVIOUS
+from testnet.releases import COMMITS, PREVIOUS, REFUSED
 
 from .plan import PROFILES, Plan, generate, shrink
 from .trial import Binaries, Trial
@@ -36,10 +36,11 @@ class Runner:
         self.tmp_path_factory = tmp_path_factory
         self.cancellations = []
 
+        outdated = released(COMMITS[REFUSED[-1]])
         if option.release:
-            self.binaries = Binaries(released(option.release), released(option.release), is_release=True)
+            self.binaries = Binaries(released(option.release), released(option.release), outdated, is_release=True)
         else:
-            self.binaries = Binaries(starling, released(COMMITS[PREVIOUS]))
+            self.binaries = Binaries(starling, released(COMMITS[PREVIOUS]), outdated)
 
     def start(self, name, plan, is_cancelled):
         self.cancellations.append(is_cancelled)

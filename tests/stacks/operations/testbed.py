@@ -63,7 +63,7 @@ class Testbed(Network):
         super().__exit__()
 
     def create(self, name, address_number):
-        host = Host(name, self.directory, {"current": self.binaries.current, "previous": self.binaries.previous})
+        host = Host(name, self.directory, {"current": self.binaries.current, "previous": self.binaries.previous, "outdated": self.binaries.outdated})
         if self.engine_path:
             host.environment.update(PATH=f"{host.environment['PATH']}:{self.engine_path}", DOCKER_CONFIG="/run/client", COMPOSE_IGNORE_ORPHANS="1")
 

@@ -28,6 +28,8 @@ on() { ssh "$1" "cd /run/shared && $2"; }
 class Binaries:
     current: Path
     previous: Path
+    # The last release that `current` refuses.
+    outdated: Path
     # Whether `current` is a release too, which may lack a command.
     is_release: bool = False
 
