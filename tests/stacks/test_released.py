@@ -114,6 +114,39 @@ def test_old_host_harms_no_member_and_works_after_its_upgrade(tmp_path, release,
         assert {result.body for result in of_a.calls + of_c.calls} == {"b", "c"}
 
 
+def fetch_archive(host):
+    """Empty if the call fails, or the name does not resolve."""
+    return host.attempt("curl", "--silent", "--fail", "http://archive.mesh/").stdout
+
+
+def test_node_that_is_alone_does_not_call_an_old_host_that_it_remembers(tmp_path):
+    """No policy reaches the old host any more, so it would serve calls that a later policy denies."""
+    install_packages("nginx")
+
+    with Mesh(tmp_path, ca_binary=released(REFUSED[-1])) as mesh:
+        host = mesh.add("a", ["web"], binary=mesh.ca_binary)
+        laggard = mesh.add("laggard", ["archive"], binary=mesh.ca_binary)
+        web.start_nginx(laggard, "laggard", 8080)
+        laggard.write("/etc/starling/conf.d/services.toml", '[[service]]\nname = "archive"\naddress = "127.0.0.1:8080"\nport = 80\n')
+        for each in host, laggard:
+            each.start_agent()
+        host.wait_for_endpoints("archive", ready=1)
+        assert "laggard" in fetch_archive(host)
+
+        host.stop("agent")
+        host.start_program(STARLING)
+        until("a names the laggard", lambda: "laggard" in host.problems("releases"))
+        until("a no longer calls the laggard", lambda: "laggard" not in fetch_archive(host))
+
+        applied = host.attempt("starling", "policy", "default", "deny", "--dir", mesh.ca)
+        assert "not yet known to laggard" in applied.stderr
+
+        # The cause is the release, not the network.
+        (refusal,) = host.findings("releases")
+        assert refusal["state"] == "failed" and "go back to 0.5.0" in refusal["hint"]
+        assert "respond" not in host.problems("seeds")
+
+
 def validate_restart(host):
     """Runs the new program beside the installed one, as an administrator does before an upgrade."""
     return host.attempt(STARLING, "validate", "--restart")

@@ -192,6 +192,10 @@ impl Engine {
             Input::Documents { hash, owners } => {
                 cx.local.keyring.set_owners(owners);
                 exchange::replace_superseded_keys(cx);
+                if cx.outdated.expire(cx.now) {
+                    cx.publish.members(cx.now);
+                }
+
                 cx.local.documents = hash;
                 self.send_heartbeats(DOCUMENTS_FANOUT);
             }
@@ -517,6 +521,7 @@ impl Engine {
     fn expel(&mut self, outdated: OutdatedNode) {
         let node = outdated.identity.node_id;
         self.cx.outdated.add(outdated, self.cx.now);
+        self.cx.publish.members(self.cx.now);
         self.discovered.on_reached(node);
         self.cx.catalog.forget(node);
 
@@ -699,11 +704,6 @@ impl Engine {
     pub fn expired_certificates(&self) -> Vec<(NodeId, SpiffeId)> {
         let expired = self.cx.admission.iter().filter(|(_, peer)| self.cx.has_expired(&peer.verified));
         expired.map(|(node, peer)| (node, peer.verified.spiffe.clone())).collect()
-    }
-
-    /// The nodes that were recently refused because their release is too old.
-    pub fn outdated_nodes(&self) -> impl Iterator<Item = &OutdatedNode> {
-        self.cx.outdated.current(self.cx.now)
     }
 
     /// The members as they would be written to disk now.

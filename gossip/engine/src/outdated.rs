@@ -1,7 +1,7 @@
 //! Nodes that are refused because their release is too old.
 //!
-//! They are remembered so that `starling check` can name them, and so that this node does not contact them: an outdated
-//! node would admit this one, and then suspect it for not responding.
+//! They are remembered so that `starling check` can name them, and so that this node does not contact them. An outdated
+//! node would admit this one, and then suspect it for not responding. It would also serve calls by outdated policies.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,8 +37,6 @@ pub(crate) struct OutdatedNodes(BTreeMap<NodeId, (OutdatedNode, Instant)>);
 
 impl OutdatedNodes {
     pub(crate) fn add(&mut self, node: OutdatedNode, now: Instant) {
-        self.0.retain(|_, (_, seen)| now < *seen + TTL);
-
         let id = node.identity.node_id;
         if self.0.len() < MEMBER_LIMIT || self.0.contains_key(&id) {
             self.0.insert(id, (node, now));
@@ -60,7 +58,12 @@ impl OutdatedNodes {
         true
     }
 
-    pub(crate) fn current(&self, now: Instant) -> impl Iterator<Item = &OutdatedNode> {
-        self.0.values().filter(move |(_, seen)| now < *seen + TTL).map(|(node, _)| node)
+    /// Forgets the nodes that have shown no sign of life. Returns whether there were any.
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
+        self.0.extract_if(.., |_, (_, seen)| *seen + TTL <= now).count() > 0
+    }
+
+    pub(crate) fn by_id(&self) -> BTreeMap<NodeId, OutdatedNode> {
+        self.0.iter().map(|(id, (node, _))| (*id, node.clone())).collect()
     }
 }

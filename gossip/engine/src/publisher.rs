@@ -80,6 +80,7 @@ impl Publisher {
             version: 0,
             this,
             members: BTreeMap::new(),
+            outdated: BTreeMap::new(),
             services: Arc::default(),
             pods: Arc::default(),
             is_loading: false,
@@ -149,16 +150,19 @@ impl Publisher {
         // Loading ends with the view that has the last endpoints.
         let is_loading = is_loading || (self.view.is_loading && cx.publish.has_changed());
         let size_factor = cx.size_factor.get();
+        let outdated = cx.outdated.by_id();
 
         // The `Arc` is the same unless a service changed: comparing thousands of endpoints would be slow.
         if members != self.view.members
+            || outdated != self.view.outdated
             || is_loading != self.view.is_loading
             || size_factor != self.view.size_factor
             || !Arc::ptr_eq(&services, &self.view.services)
             || !Arc::ptr_eq(&pods, &self.view.pods)
         {
             let version = self.view.version + 1;
-            self.view = Arc::new(View { version, this: cx.this(), members, services, pods, is_loading, size_factor });
+            self.view =
+                Arc::new(View { version, this: cx.this(), members, outdated, services, pods, is_loading, size_factor });
             cx.out.push(Output::View(self.view.clone()));
         }
     }

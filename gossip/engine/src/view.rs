@@ -30,6 +30,8 @@ pub struct View {
     pub this: NodeId,
     /// All members, this node included.
     pub members: BTreeMap<NodeId, Member>,
+    /// The nodes that were recently refused because their release is too old.
+    pub outdated: BTreeMap<NodeId, crate::OutdatedNode>,
     /// Endpoints of services whose owner is up or has a live connection to this node, own services included. The `Arc`
     /// is reused by the next view if nothing changed, and so is that of each service.
     pub services: Arc<Services>,
@@ -55,6 +57,12 @@ impl View {
             }
         }
         named
+    }
+
+    /// The outdated node that has this QUIC address.
+    #[must_use]
+    pub fn outdated_at(&self, address: std::net::SocketAddr) -> Option<&crate::OutdatedNode> {
+        self.outdated.values().find(|node| node.identity.address.quic() == address)
     }
 
     /// Whether any member changed in more than its load.

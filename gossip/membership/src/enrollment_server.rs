@@ -667,6 +667,7 @@ mod tests {
                 pods: Arc::default(),
                 is_loading: false,
                 size_factor: 1,
+                outdated: std::collections::BTreeMap::new(),
             },
         )
     }

@@ -336,11 +336,6 @@ impl Membership {
         self.shared().events.diagnostics()
     }
 
-    /// The nodes that were recently refused because their release is too old.
-    pub async fn outdated_nodes(&self) -> Result<Vec<starling_gossip::OutdatedNode>, MembershipError> {
-        Ok(self.shared().commands.read(|engine| engine.outdated_nodes().cloned().collect()).await?)
-    }
-
     /// The last known instances of the members that are down.
     pub async fn lost_endpoints(&self) -> Result<Vec<starling_proto::Endpoint>, MembershipError> {
         Ok(self.shared().commands.read(Engine::lost_endpoints).await?)

@@ -198,11 +198,11 @@ impl Joiner {
         }
 
         // An outdated node would accept the join, and take this node for its member. It dials by itself once it is upgraded.
-        let Shared { commands, peers, .. } = &*self.shared;
+        let Shared { commands, peers, view, .. } = &*self.shared;
         if node.is_none()
-            && let Some(refusal) = commands.read(move |engine| outdated_at(engine, at)).await?
+            && let Some(outdated) = view.load().outdated_at(at)
         {
-            return Err(refused_here(&refusal));
+            return Err(refused_here(&JoinRefusal::Outdated { version: outdated.version.clone() }));
         }
 
         // The state of a large mesh is built only for a peer that can be reached.
@@ -340,12 +340,6 @@ impl Joiner {
             (false, _) => {}
         }
     }
-}
-
-/// The refusal of the node at this address, if it is known to be outdated.
-fn outdated_at(engine: &Engine, at: SocketAddr) -> Option<JoinRefusal> {
-    let node = engine.outdated_nodes().find(|node| node.identity.address.quic() == at)?;
-    Some(JoinRefusal::Outdated { version: node.version.clone() })
 }
 
 fn is_refused_for(error: &RequestError, reason: &JoinRefusal) -> bool {

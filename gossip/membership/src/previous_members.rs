@@ -175,6 +175,7 @@ mod tests {
             pods: Arc::default(),
             is_loading: false,
             size_factor: 1,
+            outdated: std::collections::BTreeMap::new(),
         };
         assert_eq!(previous_members.take_records(&view), by_owner(&[value(1, 7, "a")]).pop_first());
         assert_eq!(previous_members.take_records(&view), Some((member(3).id, Records::default())));

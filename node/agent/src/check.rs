@@ -25,7 +25,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_admin_server::MeshView;
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use starling_config::ConfigProblem;
-use starling_gossip::{OutdatedNode, SnapshotMember, State as GossipState, View};
+use starling_gossip::{SnapshotMember, State as GossipState, View};
 use starling_history::{EndpointId, LinkReport};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError, stored_seeds};
@@ -116,7 +116,6 @@ impl Checker {
         let view = self.state.membership.view().load_full();
         let is_up = |name: &String| view.members.values().any(|member| member.name == *name && member.state.is_up());
         let up_by_tcp = node_metrics::tcp_only_nodes(&self.state.tls).into_iter().filter(is_up).collect();
-        let outdated = self.state.membership.outdated_nodes().await.unwrap_or_default();
         let missing = self.state.membership.missing_members().await.unwrap_or_default();
         let join_attempts = self.join_attempts(&view, &missing);
         let down = view.members.values().filter(|member| member.state == GossipState::Down);
@@ -134,9 +133,10 @@ impl Checker {
             ready: self.state.is_ready(),
             faults: self.state.recent_faults(),
             certificates: certificates::in_use(&self.state, &self.identity),
-            members: self.member_counts(&view, &missing, &outdated),
+            members: self.member_counts(&view, &missing),
             diagnostics: self.state.membership.diagnostics(),
             alone: self.state.is_alone(),
+            refuses_outdated_nodes: !view.outdated.is_empty(),
             untrusted: UntrustedNode::find(&join_attempts, &down),
             join_attempts,
             unavailable,
@@ -159,7 +159,7 @@ impl Checker {
         };
 
         let mut reports = rules::evaluate(&facts);
-        reports.extend(releases::check(&view, &outdated));
+        reports.extend(releases::check(&view));
         reports.extend(invalid_files);
         reports.extend(captured);
         reports.extend(self.state.workload_status.load().checks.iter().cloned());
@@ -333,7 +333,7 @@ impl Checker {
         published.extend(worst.into_keys().map(str::to_owned));
     }
 
-    fn member_counts(&self, view: &View, missing: &[SnapshotMember], outdated: &[OutdatedNode]) -> MemberCounts {
+    fn member_counts(&self, view: &View, missing: &[SnapshotMember]) -> MemberCounts {
         let revocations = self.state.membership.documents().load().revocations();
         let down = |is_revoked: bool| {
             view.members
@@ -344,7 +344,7 @@ impl Checker {
         };
 
         // The check `releases` names the outdated ones.
-        let missing = missing.iter().filter(|member| outdated.iter().all(|node| node.identity.node_id != member.id));
+        let missing = missing.iter().filter(|member| !view.outdated.contains_key(&member.id));
 
         MemberCounts {
             listed: view.members.len(),
@@ -363,7 +363,10 @@ impl Checker {
             missing.iter().map(|member| (member.address.quic(), false)).collect();
         states.extend(view.members.values().map(|member| (member.address.quic(), member.state.is_up())));
 
+        // An outdated node is no longer dialed, so its last result is stale. The check `releases` names it.
         let mut join_attempts = self.state.membership.join_attempts();
+        join_attempts.retain(|attempt| attempt.address.is_none_or(|address| view.outdated_at(address).is_none()));
+
         if !self.state.is_alone() {
             let config = self.state.config.load();
             let is_from_token = config.mesh.seeds == stored_seeds(&config.identity.dir);

@@ -179,6 +179,10 @@ pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
         names.sort();
         names
     };
+    let mut unreachable = names(&|member| member.state == GossipState::Down);
+    let outdated = view.outdated.iter().filter(|(id, _)| !revoked.has_key(**id));
+    unreachable.extend(outdated.map(|(_, node)| node.name.clone()));
+
     let signed =
         || store.documents().map(|document| BASE64_STANDARD.encode(document.signed().encode_to_vec())).collect();
     DocumentsReport {
@@ -187,7 +191,7 @@ pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
         signed: if matches!(part, DocumentsPart::All | DocumentsPart::Signed) { signed() } else { Vec::new() },
         behind: names(&|member| member.may_lack_documents(store.hash())),
         unsupported: Vec::new(),
-        unreachable: names(&|member| member.state == GossipState::Down),
+        unreachable,
         trials: trials(state, &store),
     }
 }
@@ -354,6 +358,7 @@ mod tests {
             pods: std::sync::Arc::default(),
             is_loading: false,
             size_factor: 1,
+            outdated: BTreeMap::new(),
         };
         let report = keyring(&keys, &view, "demo.example");
         let lines: Vec<_> = report.keys.iter().map(|key| (key.epoch, key.state.as_str(), key.missing.len())).collect();

@@ -293,6 +293,9 @@ impl State {
         match self.membership.join_refusal() {
             Some(refusal) => Err(refusal),
             None if self.started.elapsed() >= JOIN_TIMEOUT => Ok(()),
+            None if !self.membership.view().load().outdated.is_empty() => {
+                Err("the other nodes run a release that is too old: see `starling check`".to_owned())
+            }
             None => Err("no seed has responded yet: is one of mesh.seeds up, and reachable?".to_owned()),
         }
     }

@@ -35,12 +35,17 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
     }
 
     let loaded = config::load(&arguments.configuration.sources(), &Host::detect());
+    if arguments.restart
+        && let Ok(loaded) = &loaded
+    {
+        check_releases(global, loaded)?;
+    }
+
     let checked = loaded.and_then(|mut loaded| {
         if !arguments.no_files {
             check_host(&mut loaded)?;
         }
         if arguments.restart {
-            check_releases(global, &loaded)?;
             check_ports(global, &mut loaded)?;
         }
         // Instances are named after the node, whose name may come from the certificate.
@@ -83,17 +88,18 @@ pub(super) fn check_host(loaded: &mut Loaded) -> Result<(), ConfigError> {
 }
 
 /// Checks that this program works with the running agent and its members. Without an agent, there is nothing to replace.
-fn check_releases(global: &Global, loaded: &Loaded) -> Result<(), ConfigError> {
+fn check_releases(global: &Global, loaded: &Loaded) -> Result<(), Failure> {
     let client = Client::new(&loaded.config.admin.socket, global.timeout);
     let Ok((_, body)) = block_on(async { Ok(client.get_raw("/v1/members").await?) }) else { return Ok(()) };
 
-    let key = loaded.key("admin.socket");
     let members: Vec<_> = serde_json::from_slice(&body)
-        .map_err(|error| key.problem(format!("the running agent does not list its members: {error}"), "try again"))?;
+        .map_err(|error| Failure::failed(format!("the running agent does not list its members: {error}")))?;
     starling_admin::check_releases(&members).map_err(|outdated| {
         let cause = format!("{outdated}, and this release works only with {PREVIOUS_RELEASE} or later");
-        let hint = format!("upgrade every host to {PREVIOUS_RELEASE} first, or stop the agents of earlier releases");
-        key.problem(cause, hint).into()
+        let hint = format!(
+            "upgrade every host to {PREVIOUS_RELEASE} first; or stop the agents of earlier releases, and wait until no member lists them as up"
+        );
+        Failure::new(Exit::Failed, cause, hint)
     })
 }
 

@@ -25,7 +25,7 @@ fn add_old(world: &mut World) -> usize {
 
 /// The name and the version of each node that `n` refuses.
 fn outdated(world: &World, n: usize) -> Vec<String> {
-    world.nodes[n].engine.outdated_nodes().map(|node| format!("{} {}", node.name, node.version)).collect()
+    world.nodes[n].engine.view().outdated.values().map(|node| format!("{} {}", node.name, node.version)).collect()
 }
 
 /// Sends a state that does not show the release, so that the node is admitted.
@@ -165,7 +165,7 @@ fn refused_node_is_forgotten_once_it_has_stopped() {
     assert_eq!(outdated(&world, 0), ["old 0.4.0"]);
 
     world.kill(old);
-    world.run_for(Duration::from_mins(3));
+    world.run_for(Duration::from_mins(4));
     assert!(outdated(&world, 0).is_empty());
 }
 

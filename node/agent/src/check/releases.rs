@@ -8,8 +8,8 @@ use crate::name_list::list;
 
 const CHECK: &str = "releases";
 
-pub(super) fn check(view: &View, outdated: &[OutdatedNode]) -> impl Iterator<Item = CheckReport> {
-    refused(outdated).into_iter().chain(not_upgraded(view))
+pub(super) fn check(view: &View) -> impl Iterator<Item = CheckReport> {
+    refused(view).into_iter().chain(not_upgraded(view))
 }
 
 /// No warning, so that an upgrade raises no alert.
@@ -25,19 +25,26 @@ fn not_upgraded(view: &View) -> Option<CheckReport> {
     Some(CheckReport::new(CHECK, CheckState::Ok, found, "upgrade them before you use new features"))
 }
 
-/// Only a warning, because the members work. A node that is alone also fails the check `seeds`.
-fn refused(outdated: &[OutdatedNode]) -> Option<CheckReport> {
-    if outdated.is_empty() {
+fn refused(view: &View) -> Option<CheckReport> {
+    if view.outdated.is_empty() {
         return None;
     }
 
     let describe = |node: &OutdatedNode| format!("{} ({}) runs {}", node.name, node.identity.address.ip, node.version);
-    let mut nodes: Vec<_> = outdated.iter().map(describe).collect();
+    let mut nodes: Vec<_> = view.outdated.values().map(describe).collect();
     nodes.sort();
 
     let found = format!("nodes with an old release are refused, and their services are missing: {}", list(&nodes));
+    let step = "run `systemctl stop starling`, install this release, and start the agent";
+
+    // Only a warning while the other members work.
+    if view.members.values().any(|member| member.id != view.this && member.state.is_up()) {
+        let hint = format!("upgrade them to {PREVIOUS_RELEASE} or later: on each, {step}");
+        return Some(CheckReport::warning(CHECK, found, hint));
+    }
+
     let hint = format!(
-        "upgrade them to {PREVIOUS_RELEASE} or later: on each, run `systemctl stop starling`, install this release, and start the agent"
+        "go back to {PREVIOUS_RELEASE} on this host, and upgrade the others to {PREVIOUS_RELEASE} first; or on each of them, {step}"
     );
-    Some(CheckReport::warning(CHECK, found, hint))
+    Some(CheckReport::failed(CHECK, found + "; this node is alone", hint))
 }

@@ -47,6 +47,7 @@ pub(super) struct Facts {
     pub(super) diagnostics: Vec<Diagnostic>,
     /// The node has other seeds than itself, and no other member is up.
     pub(super) alone: bool,
+    pub(super) refuses_outdated_nodes: bool,
     pub(super) join_attempts: Vec<JoinAttempt>,
     /// Nodes whose certificates this node refuses.
     pub(super) untrusted: Vec<UntrustedNode>,
@@ -87,7 +88,8 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<CheckReport> {
     reports.extend(certificates(&facts.certificates, SystemTime::now()));
     reports.extend([disk(facts), queues(facts)]);
     reports.extend(diagnostics(facts));
-    reports.extend(seeds(&facts.join_attempts, facts.alone, facts.gossip));
+    // With outdated nodes, the check `releases` explains why this one is alone.
+    reports.extend(seeds(&facts.join_attempts, facts.alone && !facts.refuses_outdated_nodes, facts.gossip));
     let is_revoked =
         |node: &UntrustedNode| node.member.as_ref().is_some_and(|name| facts.members.revoked.contains(name));
     reports.extend(facts.untrusted.iter().filter(|node| !is_revoked(node)).map(|node| node.report(facts.alone)));
@@ -500,6 +502,7 @@ mod tests {
             members: MemberCounts { listed: 3, ..MemberCounts::default() },
             diagnostics: Vec::new(),
             alone: false,
+            refuses_outdated_nodes: false,
             join_attempts: Vec::new(),
             untrusted: Vec::new(),
             unavailable: Vec::new(),

@@ -55,6 +55,11 @@ impl PreviousServices {
         // Once the first other member has been known for `STORED_MEMBER_TTL`, all stored endpoints are dropped.
         let has_mesh = self.seen.values().min().is_some_and(|first| now >= *first + STORED_MEMBER_TTL);
         let is_missing = |endpoint: &&Endpoint| {
+            // An outdated node gets no policies, and would serve calls that a later one denies.
+            if view.outdated.contains_key(&endpoint.key.node) {
+                return false;
+            }
+
             let seen = self.seen.get(&endpoint.key.node);
             !has_mesh && !is_in_view(endpoint) && seen.is_none_or(|seen| now < *seen + STORED_ENDPOINT_TTL)
         };
