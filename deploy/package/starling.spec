@@ -5,7 +5,7 @@ Release: %{package_release}
 Summary: Service mesh without a control plane
 License: Apache-2.0
 Requires: iproute, nftables
-Requires(pre): coreutils, systemd
+Requires(pre): coreutils, sed, systemd
 Requires(post): shadow-utils, systemd, util-linux
 Requires(preun): systemd
 

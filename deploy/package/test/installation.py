@@ -9,7 +9,7 @@ from pathlib import Path
 
 from testnet import ROOT, CommandFailed, run, until
 from testnet.machines import Machine, MachineNetwork
-from testnet.releases import COMMITS, PREVIOUS, released
+from testnet.releases import COMMITS, PREVIOUS, REFUSED, released
 
 BUILD_ENVIRONMENT = os.environ | {"DPKG_DEB_COMPRESSOR_TYPE": "gzip", "DPKG_DEB_COMPRESSOR_LEVEL": "1"}
 BUILD_TIMEOUT = 600
@@ -26,6 +26,11 @@ class Packages:
     @cached_property
     def previous(self) -> Path:
         return self.released(PREVIOUS)
+
+    @cached_property
+    def refused(self) -> Path:
+        """The latest release that this one refuses."""
+        return self.released(REFUSED[-1])
 
     def released(self, name: str) -> Path:
         """A package with the program, units and scripts of a release."""

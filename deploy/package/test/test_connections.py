@@ -226,7 +226,7 @@ def test_connection_and_stream_survive_a_rollback_and_the_upgrade(network, packa
 
 def test_upgrade_is_refused_while_an_old_agent_runs(network, packages, listener, starling):
     machine = network.add("laggard")
-    install(machine, packages.released("0.4.0"))
+    install(machine, packages.refused)
     issue(starling, network, machine.name, ["late"])
     copy_identity(machine, network, machine.name)
     # It has no seeds yet, because an agent that the members refuse never becomes active.
@@ -249,3 +249,27 @@ def test_upgrade_is_refused_while_an_old_agent_runs(network, packages, listener,
     configure(machine, network, "")
     install(machine, packages.current)
     until("the host is a member", lambda: machine.shell("starling endpoints db | grep -w ready"), CommandFailed)
+
+
+def test_upgrade_is_refused_while_an_old_member_is_up(network, packages, starling):
+    """Otherwise the next reboot would start the new program, and cut the host off from that member."""
+    host = network.add("early")
+    laggard = network.add("behind")
+    for machine, package in (host, packages.previous), (laggard, packages.refused):
+        install(machine, package)
+        issue(starling, network, machine.name, ["late"])
+        copy_identity(machine, network, machine.name)
+    # The two form a mesh of their own, since the other machines would refuse the laggard.
+    laggard.write("/etc/starling/starling.toml", f'[mesh]\nseeds = ["{host.address}:7947"]\n')
+    for machine in host, laggard:
+        machine.shell("systemctl start starling")
+    until("the laggard is a member", lambda: host.shell("starling members -o wide | grep -F 0.4.0"), CommandFailed)
+    program = host.shell("sha256sum /usr/bin/starling")
+
+    with pytest.raises(CommandFailed, match=r"NOT UPGRADED: behind runs 0\.4\.0, and this release"):
+        install(host, packages.current)
+    assert host.shell("sha256sum /usr/bin/starling") == program
+
+    laggard.shell("systemctl stop starling")
+    until("the laggard is not up", lambda: host.shell("starling members behind | grep -wE 'left|down'"), CommandFailed)
+    change_release(host, packages.current)
