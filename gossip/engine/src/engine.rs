@@ -192,10 +192,6 @@ impl Engine {
             Input::Documents { hash, owners } => {
                 cx.local.keyring.set_owners(owners);
                 exchange::replace_superseded_keys(cx);
-                if cx.outdated.expire(cx.now) {
-                    cx.publish.members(cx.now);
-                }
-
                 cx.local.documents = hash;
                 self.send_heartbeats(DOCUMENTS_FANOUT);
             }
@@ -280,6 +276,10 @@ impl Engine {
     fn sweep(&mut self) {
         let cx = &mut self.cx;
         exchange::replace_superseded_keys(cx);
+        if cx.outdated.expire(cx.now) {
+            cx.publish.members(cx.now);
+        }
+
         let is_old = |peer: &Peer| !peer.state.is_up() && cx.now.duration_since(peer.since) >= cx.timings.forget_after;
         let old: Vec<_> = cx.admission.iter().filter(|(_, peer)| is_old(peer)).map(|(node, _)| node).collect();
         for node in old {

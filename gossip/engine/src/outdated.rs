@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use starling_proto::{MEMBER_LIMIT, MemberIdentity, NodeId};
 
-/// A node is forgotten after this time without a sign of life. While it runs, it dials its seeds and members at least
+/// A node is forgotten at the first sweep after this time without a sign of life. While it runs, it dials its seeds and members at least
 /// every two minutes.
 const TTL: Duration = Duration::from_mins(3);
 /// Maximum length of a stored version text, in characters.

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, NodeAddress, NodeId, PodsByNode, ServicePatterns, Services, SpiffeId};
+
+use crate::outdated::OutdatedNode;
 
 /// Changes of members within this time are persisted together.
 const PERSIST_DELAY: Duration = Duration::from_millis(500);
@@ -31,7 +34,7 @@ pub struct View {
     /// All members, this node included.
     pub members: BTreeMap<NodeId, Member>,
     /// The nodes that were recently refused because their release is too old.
-    pub outdated: BTreeMap<NodeId, crate::OutdatedNode>,
+    pub outdated: BTreeMap<NodeId, OutdatedNode>,
     /// Endpoints of services whose owner is up or has a live connection to this node, own services included. The `Arc`
     /// is reused by the next view if nothing changed, and so is that of each service.
     pub services: Arc<Services>,
@@ -61,7 +64,7 @@ impl View {
 
     /// The outdated node that has this QUIC address.
     #[must_use]
-    pub fn outdated_at(&self, address: std::net::SocketAddr) -> Option<&crate::OutdatedNode> {
+    pub fn outdated_at(&self, address: SocketAddr) -> Option<&OutdatedNode> {
         self.outdated.values().find(|node| node.identity.address.quic() == address)
     }
 
