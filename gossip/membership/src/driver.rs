@@ -295,18 +295,16 @@ impl Driver {
                 self.handle_input(Input::Withdraw { key: Key::service(&service, instance).to_string() });
             }
             Command::GoAway { reason, drain, done } => {
-                // Store the other nodes' services, which the next start uses until it has reached the mesh.
-                self.persistence.write_records(&self.engine);
+                self.persistence.write_all(&self.engine);
                 self.go_away(&reason, drain);
                 done.send(()).ok();
             }
             Command::Save { done } => {
-                self.persistence.on_snapshot(self.engine.snapshot());
-                self.persistence.write_records(&self.engine);
+                self.persistence.write_all(&self.engine);
                 done.send(()).ok();
             }
             Command::Leave { reason, done } => {
-                self.persistence.write_records(&self.engine);
+                self.persistence.write_all(&self.engine);
                 self.handle_input(Input::Leave { reason: reason.clone() });
                 self.shared.peers.go_away(&reason);
                 self.leaving = Some((Instant::now() + self.leave_time, done));

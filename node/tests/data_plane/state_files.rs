@@ -177,3 +177,21 @@ async fn fault_goes_on_without_its_hits_after_an_accident_to_their_file() {
         }
     }
 }
+
+#[tokio::test]
+async fn stop_stores_the_services_of_a_member_that_has_just_joined() {
+    let backend = Backend::fixed("ok").await;
+    let mesh = TestMesh::new();
+    let web = mesh.node("web-1").start();
+
+    // After this write, the next regular one is some seconds away.
+    let _first = mesh.node("first").start();
+    let has_first = |members: Vec<u8>| String::from_utf8_lossy(&members).contains("first");
+    eventually("the stored member", || fs::read(state_file(&web, "members")).is_ok_and(has_first)).await;
+
+    let _orders = mesh.node("orders-1").offers("orders", backend.address).start();
+    web.wait_for_endpoints("orders", 1).await;
+
+    let web = restart_after(web, || {}).await;
+    assert!(web.membership.previous_catalog().services.contains_key(&"orders".parse().unwrap()));
+}

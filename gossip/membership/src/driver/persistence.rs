@@ -108,6 +108,13 @@ impl Persistence {
         self.disk_writer.write_records(self.previous_members.merge_records(engine.catalog().records_of_others()));
     }
 
+    /// Stores the other nodes' services, which the next start uses until it has reached the mesh. Their records are useless
+    /// without their owners, so this does not wait for the engine's next snapshot.
+    pub(super) fn write_all(&mut self, engine: &Engine) {
+        self.on_snapshot(engine.snapshot());
+        self.write_records(engine);
+    }
+
     pub(super) fn on_snapshot(&mut self, snapshot: Snapshot) {
         self.snapshot = Some(snapshot);
         self.write_snapshot();
