@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use starling_balancing::Clusters;
 use starling_http::Failure;
-use starling_policy::{Action, Decision, Policies, PolicyIndex, PortPolicy, Reason, Request};
+use starling_policy::{Action, Decision, InheritedDenial, Policies, PolicyIndex, PortPolicy, Reason, Request};
 use starling_proto::{ErrorCode, IndexMap, Port, ServiceName};
 use starling_quota::{Quotas, ServiceQuota};
 use starling_routes::{RouteTable, RoutedPorts, resolve_port};
@@ -78,6 +78,14 @@ impl LivePolicy {
     /// Evaluates the policies for a request. Returns `None` if no policy concerns the service.
     pub(crate) fn decide<'r>(&self, request: impl FnOnce() -> Request<'r>) -> Option<Decision> {
         self.policy.load().decide(request)
+    }
+
+    pub(crate) fn has_allow_policy(&self) -> bool {
+        self.policy.load().has_allow_policy()
+    }
+
+    pub(crate) fn inherited_denial(&self, service: &ServiceName, request: &Request<'_>) -> Option<InheritedDenial> {
+        self.policy.load().inherited_denial(service, request)
     }
 
     /// Counts a request that met a change on trial.

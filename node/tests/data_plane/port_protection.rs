@@ -86,6 +86,26 @@ async fn policy_covers_each_port_and_each_name_of_its_program() {
 }
 
 #[tokio::test]
+async fn policy_covers_a_name_in_another_namespace() {
+    let program = Backend::fixed("main").await.address;
+    let mesh = TestMesh::new();
+    let node = mesh.node("db-1").offers("db", program).offers("db.shop", program).start();
+    for service in ["db", "db.shop"] {
+        node.wait_for_endpoints(service, 1).await;
+    }
+    assert_eq!(status(&node, "db.shop", 80, "/secret").await, 200);
+
+    let only_open = policy("db", ONLY_OPEN);
+    assert_eq!(plan(&node, &format!("-f {}", mesh.file(&only_open))).await, json!([["db.shop", 80, "denied"]]));
+    mesh.apply_text(&node, &only_open).await.succeeds();
+
+    assert_eq!(status(&node, "db.shop", 80, "/open").await, 200);
+    assert_eq!(status(&node, "db.shop", 80, "/secret").await, 403);
+    let refusal = call(node.proxy(), get("http://db.shop.mesh/secret")).await.explanation().to_string();
+    assert!(refusal.contains("db.shop leads to the same port as db, whose policy"), "{refusal}");
+}
+
+#[tokio::test]
 async fn alias_is_audited_until_the_operator_enforces_all_ports() {
     let (mesh, node) = database().await;
     mesh.signed(&node, "policy ports audit").await.succeeds();

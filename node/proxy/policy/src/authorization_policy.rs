@@ -185,7 +185,12 @@ impl AuthorizationPolicy {
     }
 
     /// Whether the policy selects `service` by a name or pattern that leaves out `other`.
+    ///
+    /// Every pattern leaves out the other namespaces. Beside a service of another namespace, only a name therefore counts.
     pub(crate) fn singles_out(&self, service: &ServiceName, other: &ServiceName) -> bool {
+        if service.namespace() != other.namespace() {
+            return self.named_services().any(|named| named == *service);
+        }
         self.services.known.iter().any(|pattern| pattern.matches(service) && !pattern.matches(other))
     }
 

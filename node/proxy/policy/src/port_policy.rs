@@ -1,7 +1,7 @@
 //! The policies that a call to one port must pass: those of its service, its alias and its siblings (decision 39).
 //!
 //! - A *further port* is any declared port of an instance but its default one.
-//! - *Siblings* are ports of services in one namespace that lead to the same socket. A service without an Allow policy
+//! - *Siblings* are ports of services that lead to the same socket, in any namespace. A service without an Allow policy
 //!   *inherits* the rules of its siblings.
 //! - An *alias* is the sibling service `NAME-PORTNAME` for a further port of the service `NAME`.
 //! - An *opaque* port is a further port that is declared `tcp` or `udp`.
@@ -16,6 +16,7 @@ use starling_proto::ServiceName;
 
 use crate::authorize::{Decision, Reason};
 use crate::conditions::Request;
+use crate::inherited_denial::InheritedDenial;
 use crate::served_port::ServedPort;
 use crate::service_policy::{Policies, Scope, ServicePolicy, Terms};
 
@@ -55,6 +56,27 @@ impl PortPolicy {
     /// The services whose rules can deny a call here.
     pub fn guards(&self) -> impl Iterator<Item = &ServiceName> {
         self.enforced.iter().filter(|check| check.policy.is_enforced(check.terms.is_opaque)).map(|check| &check.service)
+    }
+
+    /// Whether a call passes only if an enforced Allow rule matches it.
+    pub fn has_allow_policy(&self) -> bool {
+        self.enforced.iter().any(|check| check.terms.scope != Scope::DenyRules && check.policy.has_allow_policy(false))
+    }
+
+    /// Explains the denial of a request to `service`, if only the policies of a sibling deny it.
+    pub fn inherited_denial(&self, service: &ServiceName, request: &Request<'_>) -> Option<InheritedDenial> {
+        let mut found = None;
+        for check in &self.enforced {
+            let (allowed, reason) = check.policy.result(request, check.terms, false);
+            if allowed {
+                continue;
+            }
+            if check.service == *service {
+                return None;
+            }
+            found.get_or_insert_with(|| InheritedDenial::new(service, &check.service, request.caller, &reason));
+        }
+        found
     }
 
     /// Decides on a request; `None` if no policy concerns the port.
@@ -378,6 +400,28 @@ mod tests {
         assert_eq!(results(&policies, &names(), "web-1"), ["allowed"; 3]);
         assert_eq!(results(&policies, &names(), "web-2"), ["allowed", "denied", "denied"]);
         assert_eq!(results(&policies, &names(), "job-1"), ["denied", "denied", "allowed"]);
+    }
+
+    #[test]
+    fn name_in_another_namespace_inherits_unless_it_has_an_allow_policy() {
+        let siblings = [port("db", 80, None), port("db.shop", 80, None)];
+        let of_db = policies(&[allow("db", "web")]);
+        assert_eq!(results(&of_db, &siblings, "web"), ["allowed"; 2]);
+        assert_eq!(results(&of_db, &siblings, "job.shop"), ["denied"; 2]);
+
+        for (services, is_reported) in [("db", false), ("*", true)] {
+            let both = of_db.clone().with(AuthorizationPolicy::new("shop", "own", "", &allow(services, "job")));
+            assert_eq!(results(&both, &siblings, "job.shop"), ["denied", "allowed"]);
+            assert_eq!(PolicyIndex::new(both).escapes_by_pattern(&siblings[1], &siblings[0]), is_reported);
+        }
+    }
+
+    #[test]
+    fn name_in_another_namespace_is_no_alias() {
+        let siblings = [port("db", 5432, Some("sql")), port("db-sql.shop", 5432, None)];
+        let of_shop = AuthorizationPolicy::new("shop", "own", "", &allow("db-sql", "job"));
+
+        assert_eq!(results(&policies(&[allow("db", "web")]).with(of_shop), &siblings, "job.shop")[0], "denied");
     }
 
     #[test]

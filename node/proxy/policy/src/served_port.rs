@@ -30,10 +30,14 @@ impl ServedPort {
         !self.is_default() && !self.protocol.may_be_http()
     }
 
-    /// Whether this is the service `NAME-PORTNAME` for a further port at the same socket.
+    /// Whether this is the service `NAME-PORTNAME` for a further port at the same socket. Only a name in the same namespace
+    /// counts, because the policies of an alias can open the port.
     pub(crate) fn is_alias_of(&self, port: &Self) -> bool {
         let suffix = self.service.name().strip_prefix(port.service.name()).and_then(|rest| rest.strip_prefix('-'));
-        self.is_default() && suffix.is_some() && suffix == port.further_name.as_deref()
+        self.is_default()
+            && self.service.namespace() == port.service.namespace()
+            && suffix.is_some()
+            && suffix == port.further_name.as_deref()
     }
 }
 
@@ -49,12 +53,9 @@ impl Siblings {
         }
     }
 
-    /// The ports of the same namespace that lead to the same socket, including `port` if it was added.
+    /// The ports that lead to the same socket, in any namespace, including `port` if it was added.
     pub fn of(&self, port: &ServedPort, target: Option<SocketAddr>) -> Vec<ServedPort> {
-        let is_sibling = |other: &&ServedPort| {
-            other.service.namespace() == port.service.namespace()
-                && (other.protocol == Protocol::Udp) == (port.protocol == Protocol::Udp)
-        };
+        let is_sibling = |other: &&ServedPort| (other.protocol == Protocol::Udp) == (port.protocol == Protocol::Udp);
         target.and_then(|target| self.0.get(&target)).into_iter().flatten().filter(is_sibling).cloned().collect()
     }
 }
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn siblings_share_namespace_address_and_transport() {
+    fn siblings_share_address_and_transport() {
         let port = |service: &str, protocol| ServedPort {
             service: service.parse().unwrap(),
             number: 80,
@@ -79,7 +80,8 @@ mod tests {
         siblings.insert(port("neighbor.shop", Protocol::Http), "10.0.0.2:8080".parse().ok());
         siblings.insert(port("egress.shop", Protocol::Http), None);
 
-        assert_eq!(siblings.of(&port("db.shop", Protocol::Http), target), [port("twin.shop", Protocol::Tcp)]);
+        let found = BTreeSet::from_iter(siblings.of(&port("db.shop", Protocol::Http), target));
+        assert_eq!(found, [port("foreign.bank", Protocol::Http), port("twin.shop", Protocol::Tcp)].into());
         assert!(siblings.of(&port("db.shop", Protocol::Http), None).is_empty());
     }
 }

@@ -433,6 +433,14 @@ impl Policies {
         is_lost
     }
 
+    /// Whether an enforced Allow policy selects `service`.
+    #[must_use]
+    pub fn has_allow_policy(&self, service: &ServiceName) -> bool {
+        self.iter()
+            .filter(|policy| policy.action == Action::Allow && policy.mode == Mode::Enforce)
+            .any(|policy| policy.selects(service) != Match::No)
+    }
+
     /// Whether an enforced Allow rule of `service` matches this caller, for at least some requests.
     #[must_use]
     pub fn allows_caller(&self, service: &ServiceName, caller: &ServiceName) -> bool {

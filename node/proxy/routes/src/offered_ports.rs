@@ -1,8 +1,8 @@
 //! The ports of all services of a mesh, for commands that predict what the nodes do with a call.
 //!
 //! An instance has one *default port*, and may declare *further ports*. The *pool* of a call is the endpoints that it may
-//! reach: those that declare the called further port, or else all default ports. *Siblings* are ports in one namespace
-//! that lead to the same socket.
+//! reach: those that declare the called further port, or else all default ports. *Siblings* are ports that lead to the
+//! same socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

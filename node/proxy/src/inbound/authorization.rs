@@ -11,7 +11,7 @@ use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
 use starling_policy::{Caller, Decision, Reason, Request};
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, Hold, Protocol};
+use starling_proto::{ErrorCode, Hold, Protocol, ServiceName};
 use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
 
 use super::local_endpoint::LocalEndpoint;
@@ -152,7 +152,18 @@ impl<'s> Stream<'s> {
         if decision.reason == Reason::Private {
             return Err(Failure::new(ErrorCode::Denied, format!("{service} is private to its namespace")));
         }
-        Err(protection::denial(service))
+        Err(self.denial(service))
+    }
+
+    /// The error for a denied stream. `service` is the called service, or the parent if its policies deny the stream.
+    pub(super) fn denial(&self, service: &ServiceName) -> Failure {
+        if *service == self.endpoint.service
+            && let Some(denial) =
+                self.endpoint.policy.inherited_denial(service, &self.request(self.target, self.endpoint.port))
+        {
+            return Failure::new(ErrorCode::Denied, denial.to_string());
+        }
+        protection::denial(service)
     }
 
     /// Records a denied request, which has no other record at this node.

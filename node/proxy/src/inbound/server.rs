@@ -28,7 +28,7 @@ use super::{authorization, destination, hold_status, http1, http2, import, quota
 use crate::parking::Waiting;
 use crate::pods::filter::InboundCall;
 use crate::relay::{Hop, announce_retirement};
-use crate::{ProxyState, homes, out_of_line, pods, protection};
+use crate::{ProxyState, homes, out_of_line, pods};
 
 /// Time within which a peer must send the head of a stream that it opened, apart from an outage.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -388,7 +388,7 @@ fn admit(
     let audited = if !is_speculative(head) {
         stream.authorize(&state.telemetry)?
     } else if stream.is_denied() && !endpoint.policy.reads_requests() {
-        return Err(protection::denial(&destination));
+        return Err(stream.denial(&destination));
     } else {
         None
     };
