@@ -13,8 +13,9 @@ suffix: mesh
 clusterDomain: cluster.local
 nodeAgent:
   enabled: true
-  captureAddresses: auto
-  networkPolicies: auto
+  captureAddresses: true
+  networkPolicies: enforce
+  pluginPolicies: restrict
   gossipPort: 7946
   quicPort: 7947
   adminPort: 4191

@@ -5,6 +5,7 @@ fingerprint: ""
 # To move an installed cluster to another mesh, name the one that it leaves: its fingerprint, or `standalone`.
 leaveMesh: []
 # Lets the API server refuse such a move without leaveMesh, also from Argo CD, kubectl and `helm rollback`.
+# It then also refuses policies, quotas and homes with unknown keys.
 admissionPolicy: true
 # With seeds: let everyone read the public keys that sign pod tokens, so that enrollers get new ones by themselves.
 publishSigningKeys: true
@@ -25,12 +26,13 @@ clusterDomain: cluster.local
 # One agent on each node, for pods with the label starling.mesh/inject=enabled.
 nodeAgent:
   enabled: true
-  # Send calls to ordinary Service names, cluster IPs and pod IPs through the mesh: true, false or auto.
-  # auto is on, unless the installation began with a chart that lacked this value.
-  captureAddresses: auto
-  # NetworkPolicies for calls through the mesh: enforce, audit (only `starling check` reports them), ignore or auto.
-  # auto is enforce, or audit if the installation began with a chart that lacked this value.
-  networkPolicies: auto
+  # Send calls to ordinary Service names, cluster IPs and pod IPs through the mesh.
+  captureAddresses: true
+  # NetworkPolicies for calls through the mesh: enforce, audit (only `starling check` reports them) or ignore.
+  networkPolicies: enforce
+  # The mesh cannot evaluate admin policies, or those of Calico, Cilium and EKS. Where one may apply, a mesh call needs an
+  # Allow rule (restrict), or passes (bypass).
+  pluginPolicies: restrict
   # Ports of the node. Open the first two between all hosts of the mesh.
   gossipPort: 7946
   quicPort: 7947
@@ -77,8 +79,7 @@ webhook:
   # The API server must reach this port of the pods. Private GKE clusters allow only 443 and 10250.
   port: 10250
   replicas: 2
-  # NetworkPolicies for calls to sidecars: enforce, audit, ignore or auto. auto is enforce, or audit if the installation began with a
-  # chart that lacked this value. It is never stricter than nodeAgent.networkPolicies.
+  # NetworkPolicies for calls to sidecars: enforce, audit, ignore, or auto for the value of nodeAgent.networkPolicies.
   networkPolicies: auto
   # Merged into the container of each new sidecar, such as { resources: { limits: { memory: 512Mi } } }. Lists are appended.
   sidecar: {}

@@ -124,14 +124,27 @@ impl Cluster {
         &self.namespace
     }
 
+    /// The duration of a watch of the whole cluster. Polls of all nodes use it as their interval.
+    pub(crate) async fn watch_duration(&self) -> Duration {
+        Duration::from_secs(self.clone().for_long_watches().await.1.into())
+    }
+
+    pub(crate) const fn client(&self) -> &kube::Client {
+        &self.client
+    }
+
     /// The objects of a kind: of one namespace, or of the cluster.
-    pub(crate) fn api(&self, (group, version, kind): Kind, namespace: Option<&str>) -> kube::Api<DynamicObject> {
-        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
+    pub(crate) fn api(&self, kind: Kind, namespace: Option<&str>) -> kube::Api<DynamicObject> {
+        let resource = resource_of(kind);
         match namespace {
             Some(namespace) => kube::Api::namespaced_with(self.client.clone(), namespace, &resource),
             None => kube::Api::all_with(self.client.clone(), &resource),
         }
     }
+}
+
+fn resource_of((group, version, kind): Kind) -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind))
 }
 
 /// A copy of objects that follows the API server, and stays unchanged while the server is unreachable.
@@ -166,11 +179,19 @@ pub(crate) fn mirror_with_backoff<T>(cluster: &Cluster, kind: Kind, labels: &str
 where
     T: DeserializeOwned + PartialEq + Send + Sync + 'static,
 {
+    mirror_resource(cluster, resource_of(kind), labels)
+}
+
+/// Like [`mirror_with_backoff`], for a kind whose version the API server has reported.
+pub(crate) fn mirror_resource<T>(cluster: &Cluster, resource: ApiResource, labels: &str) -> watch::Receiver<Mirror<T>>
+where
+    T: DeserializeOwned + PartialEq + Send + Sync + 'static,
+{
     let config = watch_config().labels(labels);
     let connect = cluster.clone().for_long_watches();
     let watch = async move {
         let (cluster, seconds) = connect.await;
-        (cluster.api(kind, None), config.timeout(seconds))
+        (kube::Api::all_with(cluster.client, &resource), config.timeout(seconds))
     };
     follow(watch, MAX_BACKOFF)
 }

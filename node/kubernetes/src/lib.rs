@@ -23,7 +23,6 @@ pub mod controller;
 mod direct;
 pub mod gateway;
 mod ignored_annotations;
-mod installation;
 pub mod lifecycle;
 mod network_policy;
 mod node_agent;
@@ -32,8 +31,10 @@ mod objects;
 mod plan;
 mod pods;
 pub mod preview;
+mod refused_resources;
 mod route_backends;
 mod secret_seed;
+mod settings;
 pub mod sidecar;
 pub mod webhook;
 
@@ -44,8 +45,8 @@ use std::path::Path;
 
 use starling_proto::atomic_file::{self, Draft};
 
-pub use self::installation::Settings;
 pub use self::network_policy::NetworkPolicyMode;
+pub use self::settings::Settings;
 
 /// Replaces a file atomically, with exactly this mode whatever the umask is.
 fn replace_file(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {

@@ -13,9 +13,9 @@ use anyhow::Context;
 use starling_agent::{Node, Parcel};
 
 use crate::cni::{NodeDirs, executable, install, kernel};
-use crate::installation::Settings;
 use crate::node_agent::{Ending, NodeAgent, Probation, Served, Takeover};
 use crate::node_socket::Request;
+use crate::settings::Settings;
 
 /// Exists once an agent of this pod has been active, or has asked to be. Its volume outlives a container.
 const ATTEMPTED: &str = "/run/starling/takeover-attempted";

@@ -1,10 +1,12 @@
 //! Applies the cluster's network policies to calls through the mesh, which never cross a pod's network interface (decision 74).
 //!
 //! [`rules`] decides like a network plugin. [`filter`] splits that decision between the calling and the serving node.
+//! [`plugin_policy`] covers the policies that only the plugin can evaluate.
 
 mod denials;
 mod filter;
-pub(crate) mod foreign;
+pub(crate) mod plugin_policy;
+pub(crate) mod plugin_watch;
 mod report;
 pub(crate) mod rules;
 pub(crate) mod sidecar;
@@ -21,13 +23,16 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use starling_agent::pod_filter::{Blocked, InboundCall, OutboundCall, PodFilter};
 use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
+use starling_policy::Policies;
 use starling_proto::ServiceName;
 
 use self::denials::Denials;
-use self::filter::Filter;
 pub(crate) use self::filter::LocalPod;
+use self::filter::{Filter, PluginGuard};
+use self::plugin_policy::PluginPolicy;
 use self::rules::{Rules, SelectablePod};
 use crate::plan::Workload;
+use crate::settings::Settings;
 
 const FILE: &str = "network-policies.json";
 const OPTIONS: Options =
@@ -45,30 +50,49 @@ pub enum NetworkPolicyMode {
     Ignore,
 }
 
-impl NetworkPolicyMode {
-    /// An upgraded installation only audits, because enforcing its policies could deny all calls through the mesh.
-    /// The guide of 0.2b recommends a policy that denies all ingress to meshed pods.
-    pub(crate) const fn by_default(is_new_installation: bool) -> Self {
-        if is_new_installation { Self::Enforce } else { Self::Audit }
-    }
+/// What happens to a call through the mesh that a policy of the network plugin may forbid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum PluginPolicyMode {
+    /// The call needs an Allow rule of the mesh
+    Restrict,
+    /// The call passes
+    Bypass,
 }
 
 /// The last known rules of the cluster. They are stored, so that an agent restarts without the API server.
 pub(crate) struct NetworkPolicies {
-    mode: NetworkPolicyMode,
+    settings: Settings,
     /// `None` until the API server or the disk has provided them.
     rules: Option<Arc<Rules>>,
     own_namespace: String,
     denials: Arc<Denials>,
+    /// The calls that lacked the Allow rule which a plugin policy requires.
+    plugin_refusals: Arc<Denials>,
     file: StateFile<SavedPolicies>,
     /// The stored rules were damaged, and have not been replaced yet.
     are_lost: bool,
 }
 
+starling_proto::until_protocol!(6, "delete `mode`, `plugin_mode` and `SavedPolicies::peek`, which only upgrades need");
+
 #[derive(Serialize, Deserialize)]
-struct SavedPolicies {
-    mode: NetworkPolicyMode,
-    rules: Option<Arc<Rules>>,
+pub(crate) struct SavedPolicies {
+    pub(crate) mode: NetworkPolicyMode,
+    /// `None` if 0.5.0 has written the file.
+    #[serde(default)]
+    pub(crate) plugin_mode: Option<PluginPolicyMode>,
+    pub(crate) rules: Option<Arc<Rules>>,
+}
+
+impl SavedPolicies {
+    /// The state of the running agent.
+    pub(crate) fn peek(dir: &Path) -> Option<Self> {
+        match StateFile::peek(&dir.join(FILE)) {
+            Stored::Found(saved) => Some(saved),
+            Stored::Missing | Stored::Damaged(_) => None,
+        }
+    }
 }
 
 /// The filter of a node whose pods may have had policies that are now unknown.
@@ -85,29 +109,23 @@ impl PodFilter for RefuseAll {
 }
 
 impl NetworkPolicies {
-    /// Without a `mode`, that of the previous agent holds. Stored data of 0.2c or earlier has none, and gets `Audit`.
-    pub(crate) fn load(
-        dir: &Path,
-        mode: Option<NetworkPolicyMode>,
-        own_namespace: String,
-        damaged: &DamagedFiles,
-    ) -> Self {
-        let (file, stored) = StateFile::open(dir.join(FILE), OPTIONS, damaged);
+    pub(crate) fn load(dir: &Path, settings: Settings, own_namespace: String, damaged: &DamagedFiles) -> Self {
+        let (file, stored) = StateFile::<SavedPolicies>::open(dir.join(FILE), OPTIONS, damaged);
         let are_lost = matches!(stored, Stored::Damaged(_));
-        let saved = match stored {
-            Stored::Found(saved) => saved,
-            // After damage, the agent has waited for the API server. So `mode` is missing only without the marker.
-            Stored::Missing | Stored::Damaged(_) => SavedPolicies { mode: NetworkPolicyMode::Audit, rules: None },
+        let rules = match stored {
+            Stored::Found(saved) if settings.network_policies != NetworkPolicyMode::Ignore => saved.rules,
+            Stored::Found(_) | Stored::Missing | Stored::Damaged(_) => None,
         };
 
-        let mode = mode.unwrap_or(saved.mode);
-        let rules = if mode == NetworkPolicyMode::Ignore { None } else { saved.rules };
-        Self { mode, rules, own_namespace, denials: Arc::default(), file, are_lost }
-    }
-
-    /// Whether the mode of the previous agent is unknown. A running agent is not affected.
-    pub(crate) fn is_damaged(dir: &Path) -> bool {
-        matches!(StateFile::<SavedPolicies>::peek(&dir.join(FILE)), Stored::Damaged(_))
+        Self {
+            settings,
+            rules,
+            own_namespace,
+            denials: Arc::default(),
+            plugin_refusals: Arc::default(),
+            file,
+            are_lost,
+        }
     }
 
     /// While this holds, [`RefuseAll`] takes the place of [`Self::filter`].
@@ -115,13 +133,21 @@ impl NetworkPolicies {
         self.are_lost && self.are_missing()
     }
 
-    pub(crate) const fn mode(&self) -> NetworkPolicyMode {
-        self.mode
+    const fn mode(&self) -> NetworkPolicyMode {
+        self.settings.network_policies
+    }
+
+    /// The plugin policies because of which calls need an Allow rule.
+    pub(crate) fn restricting_plugin_policies(&self) -> &[PluginPolicy] {
+        match &self.rules {
+            Some(rules) if self.settings.restricts_by_plugin_policies() => &rules.plugin_policies,
+            _ => &[],
+        }
     }
 
     /// While this holds, no further pod may be offered or captured.
     pub(crate) fn are_missing(&self) -> bool {
-        self.mode == NetworkPolicyMode::Enforce && self.rules.is_none()
+        self.mode() == NetworkPolicyMode::Enforce && self.rules.is_none()
     }
 
     /// Returns whether the rules have changed. The next [`Self::filter`] uses the new rules.
@@ -136,7 +162,9 @@ impl NetworkPolicies {
     pub(crate) async fn store(&mut self) {
         // A file without rules would let the next agent allow all calls.
         if !self.must_refuse_all() {
-            let _ = self.file.save(&SavedPolicies { mode: self.mode, rules: self.rules.clone() }).await;
+            let plugin_mode = Some(self.settings.plugin_policies);
+            let saved = SavedPolicies { mode: self.mode(), plugin_mode, rules: self.rules.clone() };
+            let _ = self.file.save(&saved).await;
         }
     }
 
@@ -149,7 +177,7 @@ impl NetworkPolicies {
 
     /// Whether the policies deny every call of a VM to this port of a pod.
     pub(crate) fn admit_only_pods(&self, pod: &Workload, port: u16) -> bool {
-        if self.mode != NetworkPolicyMode::Enforce || !pod.has_sandbox {
+        if self.mode() != NetworkPolicyMode::Enforce || !pod.has_sandbox {
             return false;
         }
 
@@ -158,17 +186,20 @@ impl NetworkPolicies {
         })
     }
 
-    // Builds the filter for this node's pods. `imports` maps each importing Service to the mesh service that it leads to.
-    /// `imports`: see [`crate::plan::Plan::imports`].
+    /// Builds the filter for this node's pods. `imports` maps each importing Service to the mesh service that it leads to.
     pub(crate) fn filter<'p>(
         &self,
         pods: impl Iterator<Item = LocalPod<'p>>,
         imports: &BTreeMap<ServiceName, ServiceName>,
+        mesh_policies: Policies,
     ) -> Filter {
         let rules = self.rules.clone().unwrap_or_default();
-        let is_enforced = self.mode == NetworkPolicyMode::Enforce;
+        let is_enforced = self.mode() == NetworkPolicyMode::Enforce;
 
         let mut filter = Filter::new(rules, is_enforced, &self.own_namespace, Arc::clone(&self.denials));
+        if !self.restricting_plugin_policies().is_empty() {
+            filter.set_plugin_guard(PluginGuard { mesh_policies, refusals: Arc::clone(&self.plugin_refusals) });
+        }
         if self.rules.is_some() {
             filter.set_imported(imports.values().cloned().collect());
             pods.for_each(|pod| filter.add(&pod));

@@ -7,7 +7,9 @@ mod cni_entry;
 mod drain;
 mod ending;
 mod hold_events;
+mod new_defaults;
 mod overlap;
+mod plugin_events;
 mod predecessor;
 mod probation;
 mod report;
@@ -34,6 +36,7 @@ pub(crate) use self::ending::Ending;
 use self::ending::ending_of;
 use self::hold_events::HoldEvents;
 use self::overlap::Overlap;
+use self::plugin_events::PluginEvents;
 pub(crate) use self::probation::Probation;
 pub(crate) use self::takeover::Takeover;
 use self::unlabelled::UnlabelledPods;
@@ -42,11 +45,11 @@ use crate::addresses::{AddressWatches, Addresses};
 use crate::api::{Cluster, NODE};
 use crate::cni::{NodeDirs, STOPPED, install};
 use crate::direct::DirectCalls;
-use crate::installation::{self, CAPTURE_MARKER, NETWORK_POLICY_MARKER, Settings};
-use crate::network_policy::{NetworkPolicies, NetworkPolicyMode};
+use crate::network_policy::NetworkPolicies;
 use crate::node_socket::{self, Client, Request};
 use crate::plan::{MissingFacts, Plan, ReplacedExports};
 use crate::pods::Pods;
+use crate::settings::Settings;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// Timeout of single requests to the API server. The agent starts and stops without it.
@@ -64,9 +67,7 @@ pub(crate) struct NodeAgent {
     dirs: NodeDirs,
     node_name: String,
     zone: Option<String>,
-    captures_addresses: bool,
-    /// `None` keeps the mode of the previous agent.
-    network_policy_mode: Option<NetworkPolicyMode>,
+    settings: Settings,
     /// `None` if the stored plan is complete.
     missing_facts: Option<MissingFacts>,
 }
@@ -94,30 +95,10 @@ impl NodeAgent {
                 _ => stored.zone.clone(),
             }
         };
-        let is_new_node = stored.workloads.is_empty();
-        let began_with = |marker, may_wait| {
-            let cluster = &cluster;
-            installation::read_default(may_wait, move || installation::began_with(cluster, marker))
-        };
         let missing_facts = MissingFacts::watch(&stored, &cluster, &node_name, API_TIMEOUT);
-        let captures_addresses = async {
-            match settings.capture_addresses {
-                Some(is_on) => is_on,
-                None => began_with(CAPTURE_MARKER, is_new_node).await.unwrap_or(stored.cluster.is_some()),
-            }
-        };
-        let network_policy_mode = async {
-            // A guess would either allow or deny calls for as long as this agent runs.
-            let may_wait = is_new_node || NetworkPolicies::is_damaged(&dirs.state_dir);
-            match settings.network_policies {
-                Some(mode) => Some(mode),
-                None => began_with(NETWORK_POLICY_MARKER, may_wait).await.map(NetworkPolicyMode::by_default),
-            }
-        };
 
-        let (zone, captures_addresses, network_policy_mode, missing_facts) =
-            tokio::join!(zone, captures_addresses, network_policy_mode, missing_facts);
-        Ok(Self { cluster, dirs, node_name, zone, captures_addresses, network_policy_mode, missing_facts })
+        let (zone, missing_facts) = tokio::join!(zone, missing_facts);
+        Ok(Self { cluster, dirs, node_name, zone, settings, missing_facts })
     }
 
     /// Zone of the Kubernetes node.
@@ -125,10 +106,16 @@ impl NodeAgent {
         self.zone.as_deref()
     }
 
-    /// Waits until this node may be upgraded, and fails if the upgrade would skip a release. Returns the ports that the
-    /// previous agent may listen on.
+    /// Waits until this node may be upgraded. Fails if the upgrade would skip a release, or refuse calls that work now.
+    /// Returns the ports that the previous agent may listen on.
     pub(crate) async fn wait_for_turn(&self) -> anyhow::Result<BTreeSet<u16>> {
-        rollout::wait_for_turn(&self.cluster, &self.node_name).await
+        let previous = rollout::wait_for_turn(&self.cluster, &self.node_name).await?;
+
+        for port in &previous.admin_ports {
+            predecessor::check_versions(*port).await?;
+        }
+        Box::pin(new_defaults::check(&self.cluster, &self.dirs.state_dir, self.settings, &previous)).await?;
+        Ok(previous.ports)
     }
 
     /// Serves the pods until `terminated` or until the next agent starts, and then stops the node.
@@ -157,14 +144,14 @@ impl NodeAgent {
         probation: Option<Probation>,
         terminated: impl Future<Output = ()>,
     ) -> anyhow::Result<Served> {
-        let Self { cluster, dirs, node_name, zone, captures_addresses, network_policy_mode, missing_facts } = self;
+        let Self { cluster, dirs, node_name, zone, settings, missing_facts } = self;
         let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
         let mut policies = workloads.policy_changes();
         let mut links = workloads.links();
         let damaged = workloads.damaged_files();
         let network_policies =
-            NetworkPolicies::load(&dirs.state_dir, network_policy_mode, cluster.namespace().to_owned(), damaged);
-        let mut watches = Watches::start(&cluster, &node_name, network_policies.mode());
+            NetworkPolicies::load(&dirs.state_dir, settings, cluster.namespace().to_owned(), damaged);
+        let mut watches = Watches::start(&cluster, &node_name, settings);
 
         let (plan_file, stored_plan) = Plan::open(&dirs.state_dir, damaged);
         let mut plan = Plan { zone, ..stored_plan };
@@ -172,12 +159,14 @@ impl NodeAgent {
             facts.add_to(&mut plan);
         }
 
-        let address_watches = captures_addresses.then(|| watches.add_addresses(&cluster, node_name.clone(), &plan));
+        let address_watches =
+            settings.capture_addresses.then(|| watches.add_addresses(&cluster, node_name.clone(), &plan));
         let mut agent = Running {
             addresses: None,
             plan,
             plan_file,
             hold_events: HoldEvents::new(workloads.clone(), cluster.clone(), node_name.clone()),
+            plugin_events: PluginEvents::new(cluster.clone(), node_name.clone()),
             pods: Pods::new(workloads.clone(), dirs.clone(), node_name, inherited, network_policies),
             cni: CniEntry::default(),
             direct: DirectCalls::new(workloads.clone(), cluster.clone()),
@@ -313,6 +302,7 @@ struct Running {
     addresses: Option<Addresses>,
     direct: DirectCalls,
     hold_events: HoldEvents,
+    plugin_events: PluginEvents,
     unlabelled: UnlabelledPods,
     exports: ReplacedExports,
     cni: CniEntry,
@@ -390,6 +380,7 @@ impl Running {
             let _ = self.plan_file.save(&self.plan).await;
         }
         self.pods.network_policies.repair_file().await;
+        self.plugin_events.on_tick(self.pods.network_policies.restricting_plugin_policies(), &self.plan);
 
         self.cni.keep(&self.dirs).await;
         self.pods.find_sandboxes(&self.plan);

@@ -496,7 +496,8 @@ impl Pods {
                 ips: sandbox.map_or(&[], |sandbox| &sandbox.ips),
             }
         });
-        self.workloads.set_pod_filter(Box::new(self.network_policies.filter(pods, &plan.imports)));
+        let filter = self.network_policies.filter(pods, &plan.imports, self.workloads.policies());
+        self.workloads.set_pod_filter(Box::new(filter));
     }
 
     /// Tells the proxy which pods can see the addresses of their callers.

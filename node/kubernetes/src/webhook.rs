@@ -39,8 +39,7 @@ use self::injection::Injector;
 use self::placement::Placement;
 use self::queries::QueryServer;
 use crate::api::{self, Cluster, Kind, Mirror};
-use crate::installation::{self, CAPTURE_MARKER, SAFEGUARDS_MARKER, Settings};
-use crate::network_policy::NetworkPolicyMode;
+use crate::settings::Settings;
 use crate::sidecar::{Sidecar, protocol};
 
 const CONFIGURATION: Kind = ("admissionregistration.k8s.io", "v1", "MutatingWebhookConfiguration");
@@ -66,23 +65,9 @@ pub async fn run(sidecar: Sidecar, port: u16, settings: Settings, startup_taint:
     let (certificate, tls) = bundle.new_certificate().await?;
     services.wait_for(|services| services.objects.is_some()).await?;
 
-    let captures_addresses = match settings.capture_addresses {
-        Some(flag) => flag,
-        None => {
-            installation::read_default(true, || installation::began_with(&cluster, CAPTURE_MARKER)).await == Some(true)
-        }
-    };
-
-    // Manifests without the marker also lack the rights for network policies.
-    let is_new = installation::read_default(true, || installation::began_with(&cluster, SAFEGUARDS_MARKER)).await;
-    let mode = settings.network_policies.or_else(|| is_new.map(NetworkPolicyMode::by_default));
-    let ingress = match mode {
-        Some(mode) => Some(Box::pin(IngressSource::start(&cluster, mode)).await?),
-        None => None,
-    };
-
+    let ingress = Box::pin(IngressSource::start(&cluster, settings.network_policies)).await?;
     let injector = Arc::new(Injector { cluster: cluster.clone(), sidecar, services, ingress });
-    let queries = QueryServer::new(Arc::clone(&injector), captures_addresses).await?;
+    let queries = QueryServer::new(Arc::clone(&injector), settings.capture_addresses).await?;
     let listener = crate::gateway::listen(protocol::PORT).await.context("cannot listen for sidecars")?;
     spawn(queries.run(listener));
 

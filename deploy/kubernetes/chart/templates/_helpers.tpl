@@ -11,6 +11,14 @@
 {{- if kindIs "map" $values.image -}}
 {{- $_ := set $values "image" (printf "%s:%v" $values.image.repository ($values.image.tag | default .Chart.AppVersion)) -}}
 {{- end -}}
+{{- /* `--reuse-values` keeps the `auto` of an earlier chart, which means the default. */ -}}
+{{- range $key, $default := dict "captureAddresses" "true" "networkPolicies" "enforce" -}}
+{{- $value := toString (get $values.nodeAgent $key) -}}
+{{- $_ := set $values.nodeAgent $key (eq $value "auto" | ternary $default $value) -}}
+{{- end -}}
+{{- if eq (toString $values.webhook.networkPolicies) "auto" }}{{ $_ := set $values.webhook "networkPolicies" $values.nodeAgent.networkPolicies }}{{ end -}}
+{{- if not (has $values.nodeAgent.captureAddresses (list "true" "false")) }}{{ fail "nodeAgent.captureAddresses must be true or false" }}{{ end -}}
+{{- if not (has $values.nodeAgent.networkPolicies (list "enforce" "audit" "ignore")) }}{{ fail "nodeAgent.networkPolicies must be enforce, audit or ignore" }}{{ end -}}
 {{- $_ := set $values "ownMesh" (not $values.fingerprint) -}}
 {{- $_ := set $values "mesh" ($values.fingerprint | default "standalone" | toString | lower) -}}
 {{- $_ := set $values "leaveMesh" ($values.leaveMesh | default list | join "," | lower) -}}

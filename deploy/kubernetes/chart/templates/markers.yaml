@@ -1,17 +1,9 @@
-apiVersion: v1
-kind: ConfigMap
-{{ include "starling.metadata" (list . "capture-addresses" true) }}
-data:
-  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
+{{- /* 0.5.0 takes its defaults from the age of these objects. A rollback that had to create them again would turn its features off. */}}
+{{- range list "capture-addresses" "network-policies" "safeguards" }}
 ---
 apiVersion: v1
 kind: ConfigMap
-{{ include "starling.metadata" (list . "network-policies" true) }}
+{{ include "starling.metadata" (list $ . true) }}
 data:
-  purpose: By default, node agents enforce NetworkPolicies if this object is as old as their DaemonSet. Do not recreate it.
----
-apiVersion: v1
-kind: ConfigMap
-{{ include "starling.metadata" (list . "safeguards" true) }}
-data:
-  purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies. Do not recreate it.
+  purpose: A rollback to 0.5.0 needs the creation time of this object.
+{{- end }}

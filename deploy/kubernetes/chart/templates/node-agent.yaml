@@ -1,9 +1,6 @@
 {{- $v := include "starling.values" . | fromYaml }}
 {{- if $v.nodeAgent.enabled }}
-{{- $captureAddresses := toString $v.nodeAgent.captureAddresses }}
-{{- if not (has $captureAddresses (list "true" "false" "auto")) }}{{ fail "nodeAgent.captureAddresses must be true, false or auto" }}{{ end }}
-{{- $networkPolicies := toString $v.nodeAgent.networkPolicies }}
-{{- if not (has $networkPolicies (list "enforce" "audit" "ignore" "auto")) }}{{ fail "nodeAgent.networkPolicies must be enforce, audit, ignore or auto" }}{{ end }}
+{{- if not (has $v.nodeAgent.pluginPolicies (list "restrict" "bypass")) }}{{ fail "nodeAgent.pluginPolicies must be restrict or bypass" }}{{ end }}
 {{- if not (has $v.nodeAgent.updateStrategy (list "RollingUpdate" "OnDelete")) }}{{ fail "nodeAgent.updateStrategy must be RollingUpdate or OnDelete" }}{{ end }}
 {{- $drainSeconds := toString $v.nodeAgent.drainSeconds }}
 {{- if not (regexMatch "^([1-9][0-9]{0,3})?$" $drainSeconds) }}{{ fail "nodeAgent.drainSeconds must be a number from 1 to 9999" }}{{ end }}
@@ -18,17 +15,16 @@
   - { apiGroups: [""], resources: [events], verbs: [create] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch] }
-  # For `starling check`, which warns that the mesh bypasses them.
-  - { apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies], verbs: [list] }
-  - { apiGroups: [crd.projectcalico.org], resources: [networkpolicies, globalnetworkpolicies], verbs: [list] }
-  - { apiGroups: [networking.k8s.aws], resources: [applicationnetworkpolicies, clusternetworkpolicies], verbs: [list] }
-  - { apiGroups: [policy.networking.k8s.io], resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies], verbs: [list] }
+  # Where one of these may apply, a mesh call needs an Allow rule.
+  - { apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies], verbs: [list, watch] }
+  - { apiGroups: [crd.projectcalico.org], resources: [networkpolicies, globalnetworkpolicies], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.aws], resources: [applicationnetworkpolicies, clusternetworkpolicies], verbs: [list, watch] }
+  - { apiGroups: [policy.networking.k8s.io], resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies], verbs: [list, watch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [""], resources: [namespaces], resourceNames: [{{ .Release.Namespace }}], verbs: [get] }
 ---
 {{ include "starling.role" (list . "node" "Role") }}
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies, starling-safeguards], verbs: [get] }
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends, starling-refused-resources], verbs: [list, watch] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 {{- if hasPrefix "system-" $v.nodeAgent.priorityClassName }}
 ---
@@ -84,11 +80,10 @@ spec:
             - --cni-bin-dir={{ . }}
             {{- end }}
             - --kubelet-dir={{ $v.cni.kubeletDir }}
-            {{- if ne $captureAddresses "auto" }}
-            - --capture-addresses={{ $captureAddresses }}
-            {{- end }}
-            {{- if ne $networkPolicies "auto" }}
-            - --network-policies={{ $networkPolicies }}
+            - --capture-addresses={{ $v.nodeAgent.captureAddresses }}
+            - --network-policies={{ $v.nodeAgent.networkPolicies }}
+            {{- if eq $v.nodeAgent.pluginPolicies "bypass" }}
+            - --plugin-policies=bypass
             {{- end }}
             {{- with $v.config }}
             - {{ printf "--config-text=%s" . | toJson }}

@@ -2,11 +2,10 @@
 {{- if and $v.nodeAgent.startupTaint (not $v.webhook.enabled) }}{{ fail "nodeAgent.startupTaint needs the webhook, which removes the taint" }}{{ end }}
 {{- if not (has $v.webhook.placementFailurePolicy (list "Ignore" "Fail" "auto")) }}{{ fail "webhook.placementFailurePolicy must be Ignore, Fail or auto" }}{{ end }}
 {{- $networkPolicies := toString $v.webhook.networkPolicies }}
-{{- if not (has $networkPolicies (list "enforce" "audit" "ignore" "auto")) }}{{ fail "webhook.networkPolicies must be enforce, audit, ignore or auto" }}{{ end }}
+{{- if not (has $networkPolicies (list "enforce" "audit" "ignore")) }}{{ fail "webhook.networkPolicies must be enforce, audit, ignore or auto" }}{{ end }}
 {{- if and (eq $networkPolicies "enforce") (eq $v.nodeAgent.networkPolicies "ignore") $v.nodeAgent.enabled }}
 {{- fail "webhook.networkPolicies=enforce would deny the pods of node agents while nodeAgent.networkPolicies is ignore" }}
 {{- end }}
-{{- if and (eq $networkPolicies "auto") (has $v.nodeAgent.networkPolicies (list "audit" "ignore")) }}{{ $networkPolicies = $v.nodeAgent.networkPolicies }}{{ end }}
 {{- if $v.webhook.enabled }}
 {{- $hasGuard := and $v.nodeAgent.enabled (eq $v.webhook.placementFailurePolicy "auto") }}
 {{- $modes := ternary (list "sidecar") (list "sidecar" "enabled") $v.nodeAgent.enabled }}
@@ -31,7 +30,6 @@
     verbs: [get, list, watch, update]
 ---
 {{ include "starling.role" (list . "webhook" "Role") }}
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-webhook], verbs: [get, create, patch] }
   {{- if $v.nodeAgent.enabled }}
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-network-policies], verbs: [patch] }
@@ -40,7 +38,7 @@
   {{- end }}
   # A replica that shares its node with another one evicts itself.
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create] }
-  - { apiGroups: [apps], resources: [daemonsets, deployments], resourceNames: [starling-node, starling-webhook], verbs: [get] }
+  - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
 apiVersion: v1
 kind: Service
@@ -79,12 +77,8 @@ spec:
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix={{ $v.suffix }}
             - --webhook=starling-webhook.{{ .Release.Namespace }}.svc.{{ $v.clusterDomain }}
-            {{- if ne (toString $v.nodeAgent.captureAddresses) "auto" }}
             - --capture-addresses={{ $v.nodeAgent.captureAddresses }}
-            {{- end }}
-            {{- if ne $networkPolicies "auto" }}
             - --network-policies={{ $networkPolicies }}
-            {{- end }}
             {{- with $v.webhook.sidecar }}
             - {{ printf "--container=%s" (toJson .) | toJson }}
             {{- end }}

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_policy::Policies;
 use starling_proxy::PodNetworkTable;
 use starling_proxy::pod_filter::PodFilter;
 use tokio::sync::watch;
@@ -40,6 +41,11 @@ impl Workloads {
     /// Sets the network policies for calls from and to the pods of this node.
     pub fn set_pod_filter(&self, filter: Box<dyn PodFilter>) {
         self.state.proxy.pod_filter.set(filter);
+    }
+
+    /// The authorization policies in effect, for a [`PodFilter`] that requires Allow rules.
+    pub fn policies(&self) -> Policies {
+        self.state.proxy.inbound.services.policies()
     }
 
     /// Keeps late calls for earlier pods away from a new pod with these addresses.

@@ -21,7 +21,10 @@ impl Denials {
             Direction::Ingress => format!("{connection} (ingress)"),
             Direction::Egress => format!("{connection} (egress)"),
         };
+        self.record_call(call);
+    }
 
+    pub(super) fn record_call(&self, call: String) {
         let mut calls = self.0.lock();
         calls.insert(call, Instant::now());
         if calls.len() > MAX_CALLS {

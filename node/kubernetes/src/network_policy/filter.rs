@@ -10,10 +10,12 @@ use bytes::Bytes;
 use prost::Message;
 use starling_agent::pod_filter::{Blocked, InboundCall, OutboundCall, PodFilter};
 use starling_identity::PeerIdentity;
+use starling_policy::Policies;
 use starling_proto::mesh::v1;
 use starling_proto::{POD_SUFFIX, Protocol, ServiceName};
 
 use super::denials::Denials;
+use super::plugin_policy::PluginPolicy;
 use super::rules::{Connection, Party, Rules, SelectablePod};
 use super::spec::{Direction, Transport};
 use crate::plan::Workload;
@@ -39,10 +41,30 @@ pub(crate) struct Filter {
     /// `None` for the address of the node or of a Service, which no policy selects.
     servers: BTreeMap<IpAddr, Option<Server>>,
     denials: Arc<Denials>,
+    /// `None` if there are no plugin policies, or calls bypass them.
+    plugin_guard: Option<PluginGuard>,
+}
+
+/// Requires an Allow rule for the calls that a plugin policy may forbid.
+pub(super) struct PluginGuard {
+    pub(super) mesh_policies: Policies,
+    pub(super) refusals: Arc<Denials>,
+}
+
+impl PluginGuard {
+    fn refuse(&self, call: String, service: &ServiceName, policy: &PluginPolicy) -> Blocked {
+        tracing::debug!(call, %policy, "a call lacks the Allow rule that a plugin policy requires");
+        self.refusals.record_call(call);
+        Blocked::NoAllowRule(format!("{}, and {service} has none for this caller; {}", policy.effect(), policy.hint()))
+    }
 }
 
 struct Caller {
     pod: Arc<SelectablePod>,
+    /// The pod's identity in the mesh.
+    source: Option<ServiceName>,
+    /// The index of the first plugin policy that may restrict the pod's egress.
+    plugin_policy: Option<usize>,
     /// The encoded [`v1::CallerPod`], without and with `needs_egress_rule`.
     description: Bytes,
     undecided_description: Bytes,
@@ -52,6 +74,8 @@ struct Server {
     pod: Arc<SelectablePod>,
     /// Only routes send this pod calls through the mesh, so audit mode must not open it.
     is_route_backend: bool,
+    /// The index of the first plugin policy that may restrict the pod's ingress.
+    plugin_policy: Option<usize>,
 }
 
 impl Filter {
@@ -73,7 +97,12 @@ impl Filter {
             callers: BTreeMap::new(),
             servers: BTreeMap::new(),
             denials,
+            plugin_guard: None,
         }
+    }
+
+    pub(super) fn set_plugin_guard(&mut self, guard: PluginGuard) {
+        self.plugin_guard = Some(guard);
     }
 
     pub(super) fn set_imported(&mut self, imported: BTreeSet<ServiceName>) {
@@ -92,17 +121,58 @@ impl Filter {
 
         let is_route_backend =
             !workload.offers.is_empty() && workload.offers.iter().all(|offer| offer.is_route_backend);
-        self.servers.extend(own_ips.map(|ip| (ip, Some(Server { pod: Arc::clone(&pod), is_route_backend }))));
+        let plugin_policy = self.plugin_policy_for_ingress(&workload.namespace);
+        let server = || Server { pod: Arc::clone(&pod), is_route_backend, plugin_policy };
+        self.servers.extend(own_ips.map(|ip| (ip, Some(server()))));
 
         if let Some(netns) = netns {
             let description = self.describe(&pod, false);
             let undecided_description = self.describe(&pod, true);
-            self.callers.insert(netns.clone(), Caller { pod, description, undecided_description });
+            let source =
+                workload.account.as_ref().and_then(|account| ServiceName::try_new(&pod.namespace, account).ok());
+            let plugin_policy =
+                self.rules.plugin_policies.iter().position(|policy| policy.restricts_egress(&pod.namespace));
+
+            let caller = Caller { pod, source, plugin_policy, description, undecided_description };
+            self.callers.insert(netns.clone(), caller);
         }
     }
 
     pub(super) fn add_server(&mut self, ip: IpAddr, pod: SelectablePod) {
-        self.servers.insert(ip, Some(Server { pod: pod.into(), is_route_backend: false }));
+        self.servers.insert(ip, Some(Server { pod: pod.into(), is_route_backend: false, plugin_policy: None }));
+    }
+
+    fn plugin_policy_for_ingress(&self, namespace: &str) -> Option<usize> {
+        self.rules.plugin_policies.iter().position(|policy| policy.restricts_ingress(namespace))
+    }
+
+    /// The serving node may not know the caller's plugin policies, so the calling node looks for the Allow rule.
+    fn check_plugin_egress(&self, caller: &Caller, service: &ServiceName) -> Result<(), Blocked> {
+        let Some((guard, index)) = self.plugin_guard.as_ref().zip(caller.plugin_policy) else { return Ok(()) };
+        if caller.source.as_ref().is_some_and(|source| guard.mesh_policies.allows_caller(service, source)) {
+            return Ok(());
+        }
+
+        let call = format!("{} -> {service}", Party::Pod(&caller.pod));
+        Err(guard.refuse(call, service, &self.rules.plugin_policies[index]))
+    }
+
+    /// If the port has an Allow policy, the proxy looks for the matching rule next.
+    fn check_plugin_ingress(&self, call: &InboundCall<'_>) -> Result<(), Blocked> {
+        let Some(guard) = &self.plugin_guard else { return Ok(()) };
+        if call.has_allow_policy {
+            return Ok(());
+        }
+
+        let index = match self.servers.get(&call.target.ip()) {
+            Some(server) => server.as_ref().and_then(|server| server.plugin_policy),
+            // A pod that was deleted by force may still run.
+            None => self.plugin_policy_for_ingress(call.service.namespace()),
+        };
+        let Some(index) = index else { return Ok(()) };
+
+        let caller = call.source.map_or_else(|| "unknown".to_owned(), ToString::to_string);
+        Err(guard.refuse(format!("{caller} -> {}", call.service), call.service, &self.rules.plugin_policies[index]))
     }
 
     fn describe(&self, pod: &SelectablePod, needs_egress_rule: bool) -> Bytes {
@@ -155,10 +225,12 @@ impl PodFilter for Filter {
         let OutboundCall { peer, endpoint, .. } = *call;
         let Some(caller) = self.callers.get(call.netns) else {
             // The pod was deleted by force, and still has a connection.
-            let may_be_restricted = self.is_enforced && !self.rules.policies.is_empty();
+            let may_be_restricted = self.plugin_guard.is_some() || (self.is_enforced && self.rules.has_policies());
             return if may_be_restricted { Err(Blocked::Egress) } else { Ok(Bytes::new()) };
         };
-        if self.rules.policies.is_empty() {
+
+        self.check_plugin_egress(caller, &endpoint.key.service)?;
+        if !self.rules.has_policies() {
             return Ok(caller.description.clone());
         }
 
@@ -185,6 +257,8 @@ impl PodFilter for Filter {
     }
 
     fn check_inbound(&self, call: &InboundCall<'_>) -> Result<(), Blocked> {
+        self.check_plugin_ingress(call)?;
+
         // A link gateway is in the namespace of the node agents, but speaks only for its own pod.
         let sidecar = self.rules.sidecars.get(call.peer.spiffe.node());
         let is_described = !call.caller_pod.is_empty() && sidecar.is_none() && self.is_node_agent(call.peer);

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use starling_identity::service_account;
 
+use super::plugin_policy::PluginPolicy;
 use super::spec::{Direction, Labels, NetworkPolicy, Peer, PolicySpec, Rule, Transport};
 use crate::api::Objects;
 use crate::objects::{Namespace, Pod, cluster_id};
@@ -22,6 +23,9 @@ pub(crate) struct Rules {
     pub(super) namespaces: BTreeMap<String, Labels>,
     /// The pods with a sidecar, by the name of their node of the mesh. They describe neither themselves nor their callers.
     pub(super) sidecars: BTreeMap<String, SelectablePod>,
+    /// Only node agents have them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) plugin_policies: Vec<PluginPolicy>,
 }
 
 /// A pod as policies see it.
@@ -88,6 +92,15 @@ impl Rules {
             rules.sidecars.insert(service_account::node_name(name, namespace), sidecar);
         }
         rules
+    }
+
+    pub(crate) fn with_plugin_policies(self, plugin_policies: Vec<PluginPolicy>) -> Self {
+        Self { plugin_policies, ..self }
+    }
+
+    /// Whether the cluster has any `NetworkPolicy`.
+    pub(crate) fn has_policies(&self) -> bool {
+        !self.policies.is_empty()
     }
 
     /// The names of the policies that select a pod.

@@ -9,15 +9,18 @@ use starling_agent::pod_filter::{Blocked, InboundCall, OutboundCall, PodFilter};
 use starling_host::state_file::DamagedFiles;
 use starling_host::state_file::testing::Accident;
 use starling_identity::PeerIdentity;
+use starling_policy::{AuthorizationPolicy, Policies};
 use starling_proto::Endpoint;
 use starling_proto::testing::endpoint;
 
 use super::filter::{Filter, LocalPod};
+use super::plugin_policy::PluginPolicy;
 use super::rules::{Rules, SelectablePod};
 use super::sidecar::{IngressRules, SidecarPolicies};
-use super::{NetworkPolicies, NetworkPolicyMode};
+use super::{NetworkPolicies, NetworkPolicyMode, PluginPolicyMode, SavedPolicies};
 use crate::objects::{INJECT, from_manifest};
 use crate::plan::{Plan, Workload};
+use crate::settings::Settings;
 
 const INGRESS: Result<(), Blocked> = Err(Blocked::Ingress);
 const EGRESS: Result<(), Blocked> = Err(Blocked::Egress);
@@ -33,8 +36,9 @@ fn ip(pod: usize) -> IpAddr {
     [10, 244, 0, u8::try_from(pod).unwrap()].into()
 }
 
-fn load(dir: &Path, mode: Option<NetworkPolicyMode>) -> NetworkPolicies {
-    NetworkPolicies::load(dir, mode, "starling".to_owned(), &DamagedFiles::default())
+fn load(dir: &Path, mode: NetworkPolicyMode) -> NetworkPolicies {
+    let settings = Settings { network_policies: mode, ..Settings::default() };
+    NetworkPolicies::load(dir, settings, "starling".to_owned(), &DamagedFiles::default())
 }
 
 fn member(name: &str) -> PeerIdentity {
@@ -58,7 +62,7 @@ fn rules(policy: &Value, cluster: &str) -> Rules {
 }
 
 /// The agents of a cluster with one policy in `shop`. Each pod has a node of its own, which has restarted.
-struct Cluster(NetworkPolicies);
+struct Cluster(NetworkPolicies, Policies);
 
 impl Cluster {
     async fn new(policy: &Value) -> Self {
@@ -67,12 +71,12 @@ impl Cluster {
 
     async fn with(policy: &Value, id: &str, mode: NetworkPolicyMode) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut policies = load(dir.path(), Some(mode));
+        let mut policies = load(dir.path(), mode);
         assert_eq!(policies.are_missing(), mode == NetworkPolicyMode::Enforce);
 
         policies.set_rules(rules(policy, id));
         policies.store().await;
-        Self(load(dir.path(), None))
+        Self(load(dir.path(), mode), Policies::default())
     }
 
     fn agent_of(&self, pod: usize) -> Filter {
@@ -81,6 +85,7 @@ impl Cluster {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             has_sandbox: true,
+            account: Some(name.to_owned()),
             labels: [("app".to_owned(), name.to_owned())].into(),
             named_ports: [("sql".to_owned(), 5432)].into(),
             ..Workload::default()
@@ -88,7 +93,7 @@ impl Cluster {
 
         let local = LocalPod { workload: &workload, netns: Some(PathBuf::from("pod")), ips: &[ip(pod)] };
         let imports = [("old.shop".parse().unwrap(), "imported".parse().unwrap())].into();
-        self.0.filter([local].into_iter(), &imports)
+        self.0.filter([local].into_iter(), &imports, self.1.clone())
     }
 
     fn send(&self, from: usize, node: &str, endpoint: &Endpoint) -> Result<Bytes, Blocked> {
@@ -104,9 +109,11 @@ impl Cluster {
             peer: &member(node),
             peer_ip: VM.into(),
             caller_pod,
+            source: None,
             service: &service,
             target,
             is_udp: false,
+            has_allow_policy: self.1.has_allow_policy(&service),
         };
         let pod = (0..PODS.len()).find(|pod| ip(*pod) == target.ip());
         self.agent_of(pod.unwrap_or(DB)).check_inbound(&call)
@@ -199,7 +206,7 @@ async fn policy_without_rules_closes_only_its_pods_in_its_direction() {
     let cluster = Cluster::new(&ingress(&Value::Null)).await;
 
     assert_eq!(cluster.call(FRONT, DB, 80), INGRESS);
-    assert_eq!([cluster.call(DB, FRONT, 80), cluster.call(DB, DB, 80)], [Ok(()); 2]);
+    assert_eq!([cluster.call(DB, FRONT, 80), cluster.call(DB, DB, 80)], [Ok(()), Ok(())]);
 }
 
 #[tokio::test]
@@ -270,7 +277,7 @@ async fn audit_passes_calls_and_names_them_with_the_policy_and_the_value() {
     let cluster = Cluster::with(&ingress(&Value::Null), "a1", NetworkPolicyMode::Audit).await;
     assert_eq!(cluster.call(FRONT, DB, 80), Ok(()));
 
-    let checks = cluster.0.checks(&Plan::default(), &[]);
+    let checks = cluster.0.checks(&Plan::default(), &cluster.1);
     assert_eq!(checks[0].found, "calls through the mesh bypass shop/rule");
     assert!(checks[0].hint.contains("nodeAgent.networkPolicies=enforce"));
     assert!(checks[1].found.ends_with("shop/front -> shop/db port 80 (ingress)"), "{checks:?}");
@@ -288,9 +295,11 @@ fn call_of_vm(filter: &dyn PodFilter, node: &str, caller_pod: &[u8], target: IpA
         peer: &peer,
         peer_ip: VM.into(),
         caller_pod,
+        source: None,
         service: &service,
         target,
         is_udp: false,
+        has_allow_policy: false,
     })
 }
 
@@ -323,7 +332,7 @@ async fn sidecar_applies_the_ingress_rules_of_its_pod() {
     assert_eq!(decisions(json!({"podSelector": {}}), NetworkPolicyMode::Enforce), ([INGRESS, Ok(()), INGRESS], true));
     assert_eq!(decisions(team.clone(), NetworkPolicyMode::Enforce), ([INGRESS, INGRESS, Ok(())], true));
     assert_eq!(decisions(hosts, NetworkPolicyMode::Enforce), ([Ok(()), INGRESS, INGRESS], false));
-    assert_eq!(decisions(team, NetworkPolicyMode::Audit), ([Ok(()); 3], false));
+    assert_eq!(decisions(team, NetworkPolicyMode::Audit), ([Ok(()), Ok(()), Ok(())], false));
 
     assert_eq!(
         call_of_vm(&*SidecarPolicies::default().filter(None), "vm1", &[], ip(SIDECAR)),
@@ -331,10 +340,62 @@ async fn sidecar_applies_the_ingress_rules_of_its_pod() {
     );
 }
 
+/// A restarted cluster with a Cilium policy in `shop` that has rules for one direction, and no `NetworkPolicy` that selects a pod.
+async fn with_cilium_policy(direction: &str, settings: Settings) -> Cluster {
+    let metadata = json!({"namespace": "shop", "name": "lock"});
+    let object = json!({
+        "apiVersion": "cilium.io/v2", "kind": "CiliumNetworkPolicy", "metadata": metadata, "spec": {direction: [{}]},
+    });
+
+    let rules = rules(&json!({"podSelector": app("none")}), "a1");
+    let dir = directory_with(rules.with_plugin_policies(vec![PluginPolicy::of_object(&object).unwrap()])).await;
+    let policies = NetworkPolicies::load(dir.path(), settings, "starling".to_owned(), &DamagedFiles::default());
+    Cluster(policies, Policies::default())
+}
+
+fn allowing(namespace: &str, service: &str, caller: &str) -> Policies {
+    let spec = json!({"services": [service], "rules": [{"from": [{"service": caller}]}]});
+    Policies::default().with(AuthorizationPolicy::new(namespace, service, "", &spec))
+}
+
+#[tokio::test]
+async fn plugin_policy_for_ingress_closes_its_namespace_until_an_allow_policy_exists() {
+    let mut cluster = with_cilium_policy("ingress", Settings::default()).await;
+
+    let Err(Blocked::NoAllowRule(text)) = cluster.call(STRANGER, DB, 80) else { panic!("the call has passed") };
+    let command = "kubectl --namespace shop annotate ciliumnetworkpolicy.cilium.io/lock starling.mesh/bypass=true";
+    assert!(text.contains("CiliumNetworkPolicy shop/lock") && text.contains(command), "{text}");
+    assert_eq!(cluster.call(FRONT, STRANGER, 80), Ok(()));
+
+    cluster.1 = allowing("shop", "db", "front.team");
+    assert_eq!(cluster.call(STRANGER, DB, 80), Ok(()));
+}
+
+#[tokio::test]
+async fn plugin_policy_for_egress_needs_an_allow_rule_for_the_calling_pod() {
+    let mut cluster = with_cilium_policy("egress", Settings::default()).await;
+    assert!(matches!(cluster.call_vm(FRONT, "web"), Err(Blocked::NoAllowRule(_))));
+    assert_eq!(cluster.call(STRANGER, DB, 80), Ok(()));
+
+    cluster.1 = allowing("default", "web", "front.shop");
+    assert_eq!(cluster.call_vm(FRONT, "web"), Ok(()));
+    assert!(matches!(cluster.call_vm(DB, "web"), Err(Blocked::NoAllowRule(_))));
+}
+
+#[tokio::test]
+async fn audit_and_bypass_let_calls_pass_a_plugin_policy() {
+    let audit = Settings { network_policies: NetworkPolicyMode::Audit, ..Settings::default() };
+    let bypass = Settings { plugin_policies: PluginPolicyMode::Bypass, ..Settings::default() };
+
+    for settings in [audit, bypass] {
+        assert_eq!(with_cilium_policy("ingress", settings).await.call(STRANGER, DB, 80), Ok(()));
+    }
+}
+
 /// The state directory of an agent that has enforced these rules.
 async fn directory_with(rules: Rules) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let mut policies = load(dir.path(), Some(NetworkPolicyMode::Enforce));
+    let mut policies = load(dir.path(), NetworkPolicyMode::Enforce);
     assert!(!policies.must_refuse_all(), "a new node has no pods to protect");
 
     policies.set_rules(rules);
@@ -343,18 +404,16 @@ async fn directory_with(rules: Rules) -> tempfile::TempDir {
 }
 
 #[tokio::test]
-async fn mode_and_rules_survive_an_accident_to_their_file() {
+async fn rules_survive_an_accident_to_their_file() {
     let deny_all = || rules(&json!({"podSelector": {}}), "a1");
 
     for accident in Accident::ALL {
         let dir = directory_with(deny_all()).await;
         accident.hit(&dir.path().join(super::FILE));
-        assert!(!NetworkPolicies::is_damaged(dir.path()));
 
-        let policies = load(dir.path(), None);
+        let policies = load(dir.path(), NetworkPolicyMode::Enforce);
 
-        assert_eq!(policies.mode(), NetworkPolicyMode::Enforce, "{accident:?}");
-        assert_eq!(policies.rules.as_deref(), Some(&deny_all()));
+        assert_eq!(policies.rules.as_deref(), Some(&deny_all()), "{accident:?}");
     }
 }
 
@@ -365,15 +424,14 @@ async fn damage_to_file_and_spare_refuses_all_calls_until_the_rules_arrive() {
     for accident in Accident::DAMAGING {
         let dir = directory_with(deny_all()).await;
         accident.hit_with_spare(&dir.path().join(super::FILE));
-        assert!(NetworkPolicies::is_damaged(dir.path()));
-        assert!(!load(dir.path(), Some(NetworkPolicyMode::Audit)).must_refuse_all());
+        assert!(!load(dir.path(), NetworkPolicyMode::Audit).must_refuse_all());
 
-        load(dir.path(), Some(NetworkPolicyMode::Enforce)).store().await;
-        let mut restarted = load(dir.path(), Some(NetworkPolicyMode::Enforce));
+        load(dir.path(), NetworkPolicyMode::Enforce).store().await;
+        let mut restarted = load(dir.path(), NetworkPolicyMode::Enforce);
         assert!(restarted.must_refuse_all(), "{accident:?}");
 
         restarted.set_rules(deny_all());
         restarted.store().await;
-        assert!(!restarted.must_refuse_all() && !NetworkPolicies::is_damaged(dir.path()));
+        assert!(!restarted.must_refuse_all() && SavedPolicies::peek(dir.path()).is_some());
     }
 }

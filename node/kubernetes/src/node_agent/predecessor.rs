@@ -38,6 +38,12 @@ pub(super) async fn check_versions(admin_port: u16) -> anyhow::Result<()> {
     })
 }
 
+/// The metrics of the agent at this admin port. Empty if no agent listens there.
+pub(super) async fn metrics(admin_port: u16) -> anyhow::Result<String> {
+    let metrics = tokio::time::timeout(TIMEOUT, get(admin_port, "/metrics")).await??.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&metrics).into_owned())
+}
+
 /// Empty if no agent listens on the port.
 async fn members(port: u16) -> anyhow::Result<Vec<MemberRelease>> {
     if let Some(json) = get(port, "/v1/members").await? {
@@ -45,8 +51,7 @@ async fn members(port: u16) -> anyhow::Result<Vec<MemberRelease>> {
     }
 
     // An agent that listens beyond loopback serves only its metrics, which name no other member.
-    let metrics = get(port, "/metrics").await?.unwrap_or_default();
-    let metrics = String::from_utf8_lossy(&metrics);
+    let metrics = metrics(port).await?;
     let build_info = metrics.lines().find(|line| line.starts_with("starling_build_info{"));
     let version = build_info.and_then(|line| line.split_once("version=\"")?.1.split('"').next());
     Ok(version.map(MemberRelease::of_agent).into_iter().collect())

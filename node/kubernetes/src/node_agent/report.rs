@@ -66,9 +66,11 @@ impl Running {
         let not_ready = not_ready.or_else(|| self.pods.blocker()).or(without_address);
         let not_ready = self.review_probation(not_ready);
 
-        // The results for network policies change with the traffic, so they are not logged.
-        let of_network = self.pods.network_policies.checks(&self.plan, &watches.foreign_kinds());
-        self.workloads.set_status([self.reported.clone(), of_network].concat(), not_ready);
+        // The results for network policies change with the traffic, and those for resources are the same on all nodes.
+        // So neither are logged.
+        let of_network = self.pods.network_policies.checks(&self.plan, &self.workloads.policies());
+        let checks = [self.reported.clone(), of_network, watches.refused_resources()].concat();
+        self.workloads.set_status(checks, not_ready);
     }
 
     /// Describes a captured pod whose address is unknown. Such a pod fails the agent's readiness probe, because the same

@@ -9,15 +9,23 @@ use anyhow::Context;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::predecessor;
 use crate::api::{self, Cluster, Mirror};
 
 const AGENTS: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/component=node";
 const REVISION_LABEL: &str = "controller-revision-hash";
 
-/// Waits until this node may be upgraded, and fails if the upgrade would skip a release. Returns the ports that the previous
-/// agent may listen on.
-pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow::Result<BTreeSet<u16>> {
+/// The earlier pods of the `DaemonSet` on this node.
+#[derive(Debug, Default)]
+pub(super) struct PreviousAgents {
+    /// The ports that they may listen on.
+    pub(super) ports: BTreeSet<u16>,
+    pub(super) admin_ports: BTreeSet<u16>,
+    /// The arguments of their containers.
+    pub(super) arguments: Vec<String>,
+}
+
+/// Waits until this node may be upgraded.
+pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow::Result<PreviousAgents> {
     let mut pods = api::mirror::<AgentPod>(cluster.api(api::POD, Some(cluster.namespace())), "", AGENTS);
     pods.wait_for(|mirror| mirror.objects.is_some()).await?;
 
@@ -33,11 +41,12 @@ pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow:
         pods.wait_for(|pods| unfinished(pods).is_none()).await?;
     }
 
-    let admin_ports: BTreeSet<_> = previous.iter().filter_map(AgentPod::admin_port).collect();
-    for port in admin_ports {
-        predecessor::check_versions(port).await?;
-    }
-    Ok(previous.iter().flat_map(AgentPod::ports).collect())
+    let containers = previous.iter().flat_map(|pod| &pod.spec.containers);
+    Ok(PreviousAgents {
+        ports: previous.iter().flat_map(AgentPod::ports).collect(),
+        admin_ports: previous.iter().filter_map(AgentPod::admin_port).collect(),
+        arguments: containers.flat_map(|container| container.args.clone()).collect(),
+    })
 }
 
 fn all(pods: &Mirror<AgentPod>) -> impl Iterator<Item = &AgentPod> {

@@ -1,19 +1,22 @@
 //! The objects that a node agent watches at the API server.
 
 use futures_util::future::OptionFuture;
-use starling_agent::Workloads;
+use starling_agent::{CheckReport, Workloads};
 use starling_proto::ServiceName;
 use tokio::sync::watch;
 
 use crate::addresses::AddressWatches;
 use crate::addresses::slices::{CUSTOM_SLICES, EndpointSlice};
 use crate::api::{self, Cluster, Mirror};
+use crate::network_policy::NetworkPolicyMode;
+use crate::network_policy::plugin_watch::{self, KnownPolicies};
 use crate::network_policy::rules::Rules;
 use crate::network_policy::spec::NetworkPolicy;
-use crate::network_policy::{NetworkPolicyMode, foreign};
 use crate::objects::{Namespace, Pod, SIDECAR, Service};
 use crate::plan::{CustomSlices, Plan, Sources};
+use crate::refused_resources::{self, RefusedResources};
 use crate::route_backends::{self, RouteBackends};
+use crate::settings::Settings;
 
 const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
 
@@ -24,6 +27,7 @@ pub(super) struct Watches {
     /// Unlike the slices of selectors, these rarely change.
     custom_slices: watch::Receiver<Mirror<EndpointSlice>>,
     route_backends: watch::Receiver<Mirror<RouteBackends>>,
+    refused_resources: watch::Receiver<Mirror<RefusedResources>>,
     /// `None` if network policies are ignored.
     network: Option<NetworkWatches>,
     serves_pod_ips: bool,
@@ -34,7 +38,8 @@ struct NetworkWatches {
     namespaces: watch::Receiver<Mirror<Namespace>>,
     /// Each sidecar is a member of the mesh, so there are few.
     sidecars: watch::Receiver<Mirror<Pod>>,
-    foreign_kinds: watch::Receiver<Vec<String>>,
+    /// `None` if calls bypass them.
+    plugin_policies: Option<watch::Receiver<KnownPolicies>>,
     has_changed: bool,
 }
 
@@ -44,19 +49,20 @@ impl NetworkWatches {
             Ok(()) = self.policies.changed() => {}
             Ok(()) = self.namespaces.changed() => {}
             Ok(()) = self.sidecars.changed() => {}
+            Some(Ok(())) = OptionFuture::from(self.plugin_policies.as_mut().map(watch::Receiver::changed)) => {}
         }
         self.has_changed = true;
     }
 }
 
 impl Watches {
-    pub(super) fn start(cluster: &Cluster, node_name: &str, mode: NetworkPolicyMode) -> Self {
+    pub(super) fn start(cluster: &Cluster, node_name: &str, settings: Settings) -> Self {
         let namespaces = api::mirror_with_backoff(cluster, api::NAMESPACE, "");
-        let network = (mode != NetworkPolicyMode::Ignore).then(|| NetworkWatches {
+        let network = (settings.network_policies != NetworkPolicyMode::Ignore).then(|| NetworkWatches {
             policies: api::mirror_with_backoff(cluster, api::NETWORK_POLICY, ""),
             namespaces: namespaces.clone(),
             sidecars: api::mirror_with_backoff(cluster, api::POD, SIDECAR),
-            foreign_kinds: foreign::follow(cluster.clone()),
+            plugin_policies: settings.watches_plugin_policies().then(|| plugin_watch::follow(cluster.clone())),
             has_changed: false,
         });
 
@@ -66,6 +72,7 @@ impl Watches {
             namespaces,
             custom_slices: api::mirror_with_backoff(cluster, api::ENDPOINT_SLICE, CUSTOM_SLICES),
             route_backends: route_backends::watch(cluster),
+            refused_resources: refused_resources::watch(cluster),
             network,
             serves_pod_ips: false,
         }
@@ -98,12 +105,18 @@ impl Watches {
         let policies = network.policies.borrow();
         let namespaces = network.namespaces.borrow();
         let sidecars = network.sidecars.borrow();
-        Some(Rules::new(policies.objects.as_ref()?, namespaces.objects.as_ref()?, sidecars.objects.as_ref()?))
+        let plugin_policies = match &network.plugin_policies {
+            Some(known) => known.borrow().policies.clone()?,
+            None => Vec::new(),
+        };
+
+        let rules = Rules::new(policies.objects.as_ref()?, namespaces.objects.as_ref()?, sidecars.objects.as_ref()?);
+        Some(rules.with_plugin_policies(plugin_policies))
     }
 
-    /// The policy resources of network plugins that the cluster uses, as `KIND.GROUP`.
-    pub(super) fn foreign_kinds(&self) -> Vec<String> {
-        self.network.as_ref().map_or_default(|network| network.foreign_kinds.borrow().clone())
+    /// The results of `starling check` for the resources that the controller has refused.
+    pub(super) fn refused_resources(&self) -> Vec<CheckReport> {
+        self.refused_resources.borrow().objects.as_ref().map_or_default(refused_resources::checks)
     }
 
     /// `None` until all objects are known.
@@ -176,12 +189,14 @@ impl Watches {
 
     pub(super) fn error(&self) -> Option<String> {
         let of_policies = self.network.as_ref().and_then(|network| network.policies.borrow().error.clone());
+        let plugin_policies = self.network.as_ref().and_then(|network| network.plugin_policies.as_ref());
         let errors = [
             self.pods.borrow().error.clone(),
             self.services.borrow().error.clone(),
             self.namespaces.borrow().error.clone(),
             self.custom_slices.borrow().error.clone(),
             of_policies,
+            plugin_policies.and_then(|known| known.borrow().error.clone()),
         ];
         errors.into_iter().flatten().next()
     }

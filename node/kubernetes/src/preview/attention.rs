@@ -8,7 +8,7 @@ use starling_proto::{Protocol, ServiceName, short_list};
 use super::cluster_state::ClusterState;
 use super::{CallPath, MeshFacts, PortPreview};
 use crate::api::in_namespace;
-use crate::network_policy::{NetworkPolicyMode, foreign};
+use crate::network_policy::NetworkPolicyMode;
 use crate::objects::{Offer, Service};
 use crate::plan::{Plan, Workload};
 
@@ -52,6 +52,7 @@ pub(super) fn find(state: &ClusterState, plan: &Plan, calls: &[PortPreview], mes
     certificate(&mut findings, &pods, mesh);
     merges(&mut findings, &pods, mesh);
     protection(&mut findings, state, &pods, calls, mesh);
+    plugin_policies(&mut findings, state);
     network_policies(&mut findings, state);
     settings(&mut findings, state, &pods);
     findings.0
@@ -153,9 +154,24 @@ fn network_policies(findings: &mut Findings, state: &ClusterState) {
         let hint = "first set the chart value nodeAgent.networkPolicies=enforce";
         findings.add_for(names, "calls through the mesh will bypass these NetworkPolicies", hint);
     }
+}
 
-    if let Some(found) = foreign::describe(&state.foreign_kinds) {
-        findings.add(found, foreign::HINT);
+fn plugin_policies(findings: &mut Findings, state: &ClusterState) {
+    let policies = match &state.plugin_policies {
+        Ok(policies) => policies.iter().filter(|policy| policy.covers(&state.namespace)),
+        Err(cause) => {
+            let found = format!("the policies of the network plugin are unknown: {cause}");
+            return findings.add(found, "where such a policy may apply, mesh calls need an Allow rule");
+        }
+    };
+
+    if state.network_policy_mode == NetworkPolicyMode::Enforce {
+        for policy in policies.take(MAX_NAMES) {
+            findings.add(policy.effect(), &policy.hint());
+        }
+    } else {
+        let hint = "first set the chart value nodeAgent.networkPolicies=enforce";
+        findings.add_for(policies.map(ToString::to_string), "calls through the mesh will bypass these policies", hint);
     }
 }
 

@@ -5,9 +5,9 @@ use serde_json::Value;
 
 use crate::addresses::slices::EndpointSlice;
 use crate::api::{self, Cluster, Objects};
-use crate::installation::{CAPTURE_MARKER, NETWORK_POLICY_MARKER, began_with};
+use crate::network_policy::plugin_policy::PluginPolicy;
 use crate::network_policy::spec::NetworkPolicy;
-use crate::network_policy::{NetworkPolicyMode, foreign};
+use crate::network_policy::{NetworkPolicyMode, plugin_watch};
 use crate::objects::{INJECT, Namespace, Pod, Service};
 
 /// A cluster in which one more namespace has the label.
@@ -20,7 +20,8 @@ pub struct ClusterState {
     pub(super) slices: Objects<EndpointSlice>,
     /// The network policies of the namespace.
     pub(super) network_policies: Objects<NetworkPolicy>,
-    pub(super) foreign_kinds: Vec<String>,
+    /// Empty if the node agents bypass them. The error says why they are unknown.
+    pub(super) plugin_policies: Result<Vec<PluginPolicy>, String>,
     pub(super) has_node_agents: bool,
     pub(super) captures_addresses: bool,
     pub(super) network_policy_mode: NetworkPolicyMode,
@@ -38,17 +39,12 @@ impl ClusterState {
         let agents = cluster.api(api::DAEMON_SET, Some(cluster.namespace())).get_opt(api::DAEMON_SET_NAME).await?;
         let agent =
             agents.as_ref().map_or(&Value::Null, |agents| &agents.data["spec"]["template"]["spec"]["containers"][0]);
-        let is_new = async |marker| began_with(cluster, marker).await.ok().flatten().unwrap_or(false);
 
-        let captures_addresses = match argument(agent, "--capture-addresses=") {
-            Some(value) => value == "true",
-            None => is_new(CAPTURE_MARKER).await,
-        };
         let mode =
             argument(agent, "--network-policies=").and_then(|value| NetworkPolicyMode::from_str(value, false).ok());
-        let network_policy_mode = match mode {
-            Some(mode) => mode,
-            None => NetworkPolicyMode::by_default(is_new(NETWORK_POLICY_MARKER).await),
+        let plugin_policies = match argument(agent, "--plugin-policies=") {
+            Some("bypass") => Ok(Vec::new()),
+            _ => plugin_watch::list(cluster).await.map_err(|error| error.to_string()),
         };
 
         Ok(Some(Self {
@@ -58,10 +54,10 @@ impl ClusterState {
             services: api::list(cluster.api(api::SERVICE, None)).await?,
             slices: api::list(cluster.api(api::ENDPOINT_SLICE, Some(namespace))).await.unwrap_or_default(),
             network_policies: api::list(cluster.api(api::NETWORK_POLICY, Some(namespace))).await?,
-            foreign_kinds: foreign::kinds_in_use(cluster).await,
+            plugin_policies,
             has_node_agents: agents.is_some(),
-            captures_addresses,
-            network_policy_mode,
+            captures_addresses: argument(agent, "--capture-addresses=") != Some("false"),
+            network_policy_mode: mode.unwrap_or(NetworkPolicyMode::Enforce),
             suffix: variable(agent, "STARLING_DNS_SUFFIX").unwrap_or("mesh").to_owned(),
         }))
     }

@@ -38,7 +38,7 @@ fn shop() -> ClusterState {
             service("bank", "old", "ClusterIP"),
         ]),
         network_policies: Objects::new(),
-        foreign_kinds: Vec::new(),
+        plugin_policies: Ok(Vec::new()),
         has_node_agents: true,
         captures_addresses: true,
         network_policy_mode: NetworkPolicyMode::Enforce,

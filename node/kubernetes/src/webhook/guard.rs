@@ -9,11 +9,16 @@ use kube::api::{DynamicObject, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
 use crate::api::{self, Cluster};
-use crate::installation::NETWORK_POLICY_MARKER;
 
 const GUARD: &str = "guard.placement.starling.mesh";
 /// The entry that has the same rules, and ignores failures.
 const PLACEMENT: &str = "namespace.placement.starling.mesh";
+/// The `ConfigMap` that a probe pretends to change.
+const PROBE_TARGET: &str = "starling-network-policies";
+starling_proto::until_protocol!(
+    6,
+    "delete markers.yaml from the chart, and probe the ConfigMap starling-mesh instead, also in webhook.yaml"
+);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Allows a minute for the Service's endpoints after the start of all nodes.
 const MAX_FAILED_PROBES: u32 = 12;
@@ -67,8 +72,8 @@ fn entry<'c>(configuration: &'c mut DynamicObject, name: &str) -> Option<&'c mut
 
 /// The chart's entry `probe` sends this dry run to the webhook, and fails it without a response.
 async fn is_reachable(cluster: &Cluster) -> kube::Result<bool> {
-    let markers = cluster.api(api::CONFIG_MAP, Some(cluster.namespace()));
-    match markers.patch(NETWORK_POLICY_MARKER, &PatchParams::default().dry_run(), &Patch::Merge(json!({}))).await {
+    let config_maps = cluster.api(api::CONFIG_MAP, Some(cluster.namespace()));
+    match config_maps.patch(PROBE_TARGET, &PatchParams::default().dry_run(), &Patch::Merge(json!({}))).await {
         Ok(_) => Ok(true),
         Err(kube::Error::Api(status)) if status.code == 500 => Ok(false),
         Err(error) => Err(error),

@@ -24,7 +24,7 @@ pub(super) struct Injector {
     pub(super) cluster: Cluster,
     pub(super) sidecar: Sidecar,
     pub(super) services: watch::Receiver<Mirror<Service>>,
-    pub(super) ingress: Option<IngressSource>,
+    pub(super) ingress: IngressSource,
 }
 
 pub(super) async fn review(State(injector): State<Arc<Injector>>, Json(review): Json<Value>) -> Json<Value> {
@@ -51,12 +51,12 @@ impl Injector {
             return json!({"allowed": true});
         }
 
-        let enforced_rules = self.ingress.as_ref().and_then(IngressSource::enforced_rules);
+        let enforced_rules = self.ingress.enforced_rules();
         let destination = Destination {
             namespace,
             has_claims: false,
             user,
-            rules_key: self.ingress.as_ref().map(IngressSource::public_key),
+            rules_key: Some(self.ingress.public_key()),
             enforced_rules: enforced_rules.as_deref(),
         };
 

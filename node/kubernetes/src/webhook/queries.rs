@@ -76,8 +76,8 @@ impl QueryServer {
                 serde_json::to_vec(&self.pod(&namespace, &uid))?
             }
             Query::Ingress { namespace, uid, nonce, known, .. } => {
-                let rules = match self.node_name(&namespace, &uid).zip(self.injector.ingress.as_ref()) {
-                    Some((node, ingress)) => ingress.signed(&node, &uid, nonce, known).await,
+                let rules = match self.node_name(&namespace, &uid) {
+                    Some(node) => self.injector.ingress.signed(&node, &uid, nonce, known).await,
                     None => None,
                 };
                 serde_json::to_vec(&rules)?

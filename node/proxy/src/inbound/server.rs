@@ -363,9 +363,11 @@ fn admit(
             peer,
             peer_ip: connection.remote_address().ip().to_canonical(),
             caller_pod: &head.caller_pod,
+            source: source.as_ref(),
             service: &destination,
             target: endpoint.application.address()?,
             is_udp: head.protocol() == v1::Protocol::Udp,
+            has_allow_policy: endpoint.policy.has_allow_policy(),
         })
     })?;
 

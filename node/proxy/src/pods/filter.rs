@@ -41,16 +41,20 @@ pub struct InboundCall<'c> {
     pub peer_ip: IpAddr,
     /// The result of [`PodFilter::check_outbound`] there; empty if it has no filter.
     pub caller_pod: &'c [u8],
+    /// The calling service, if it has a name.
+    pub source: Option<&'c ServiceName>,
     /// The called service.
     pub service: &'c ServiceName,
     /// Where the program listens.
     pub target: SocketAddr,
     /// False for TCP.
     pub is_udp: bool,
+    /// Whether the mesh serves this port only to calls that match an Allow rule.
+    pub has_allow_policy: bool,
 }
 
 /// Why a call does not pass.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Blocked {
     /// The calling pod may not reach that endpoint.
     Egress,
@@ -60,6 +64,9 @@ pub enum Blocked {
     PodIsGone,
     /// A sidecar has not received the rules of its pod yet.
     RulesUnknown,
+    /// A policy of the network plugin may forbid the call, and no Allow rule of the mesh permits it. The text has the
+    /// cause and the remedy.
+    NoAllowRule(String),
 }
 
 impl From<Blocked> for Failure {
@@ -69,6 +76,7 @@ impl From<Blocked> for Failure {
             Blocked::Ingress => Self::new(ErrorCode::Denied, "no NetworkPolicy allows this ingress to the called pod"),
             Blocked::PodIsGone => Self::new(ErrorCode::NotServedHere, "the called pod is gone"),
             Blocked::RulesUnknown => Self::new(ErrorCode::NotServedHere, "the called pod lacks its NetworkPolicies"),
+            Blocked::NoAllowRule(detail) => Self::new(ErrorCode::Denied, detail),
         }
     }
 }
