@@ -221,6 +221,17 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.5.0"
 ---
+# The controller fills it for `starling check`.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: starling-refused-resources
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: refused-resources
+    app.kubernetes.io/version: "0.5.0"
+---
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -231,7 +242,7 @@ metadata:
     app.kubernetes.io/component: capture-addresses
     app.kubernetes.io/version: "0.5.0"
 data:
-  purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
+  purpose: A rollback to 0.5.0 needs the creation time of this object.
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -243,7 +254,7 @@ metadata:
     app.kubernetes.io/component: network-policies
     app.kubernetes.io/version: "0.5.0"
 data:
-  purpose: By default, node agents enforce NetworkPolicies if this object is as old as their DaemonSet. Do not recreate it.
+  purpose: A rollback to 0.5.0 needs the creation time of this object.
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -255,7 +266,7 @@ metadata:
     app.kubernetes.io/component: safeguards
     app.kubernetes.io/version: "0.5.0"
 data:
-  purpose: If an upgrade has added this object, sidecars only audit NetworkPolicies. Do not recreate it.
+  purpose: A rollback to 0.5.0 needs the creation time of this object.
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -296,16 +307,12 @@ spec:
         - { name: Age, type: date, jsonPath: .metadata.creationTimestamp }
         - { name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message' }
       schema:
-        # The controller validates. The API server would drop a misspelled key, and a rule without it matches more.
         openAPIV3Schema:
           type: object
           x-kubernetes-preserve-unknown-fields: true
           required: [spec]
           properties:
-            spec:
-              description: The same keys as in a file for `starling apply`. The status reports errors.
-              type: object
-              x-kubernetes-preserve-unknown-fields: true
+            spec: {"description":"Restricts who can call services.","properties":{"action":{"description":"Effect of a matching rule. The default is Allow.","enum":["Allow","Deny"],"nullable":true,"type":"string"},"mode":{"description":"Audit counts and logs decisions without enforcing them. The default is Enforce.","enum":["Enforce","Audit"],"nullable":true,"type":"string"},"replaces":{"description":"In Audit mode, the name of the enforced policy that this one would replace.","nullable":true,"type":"string"},"rules":{"description":"The policy matches if any rule matches. An Allow policy without rules allows nothing.","items":{"properties":{"from":{"description":"Callers, of which one must match. Omit the key for any caller.","items":{"properties":{"service":{"description":"A service account or service (front), one in another namespace (orders.bank), or a pattern (batch/*).","nullable":true,"type":"string"}},"required":["service"],"type":"object","x-kubernetes-preserve-unknown-fields":true},"minItems":1,"nullable":true,"type":"array"},"to":{"description":"Requests. A request must meet all conditions of one entry. Omit the key for any request.","items":{"properties":{"methods":{"description":"HTTP methods, in upper case.","items":{"type":"string"},"minItems":1,"nullable":true,"type":"array"},"paths":{"description":"Paths such as /items, /items/* or *.js. For gRPC, use /package.Service/Method.","items":{"type":"string"},"minItems":1,"nullable":true,"type":"array"},"ports":{"description":"Ports that clients call, not those that the program listens on.","items":{"maximum":65535,"minimum":1,"type":"integer"},"minItems":1,"nullable":true,"type":"array"}},"type":"object","x-kubernetes-preserve-unknown-fields":true},"minItems":1,"nullable":true,"type":"array"}},"type":"object","x-kubernetes-preserve-unknown-fields":true},"nullable":true,"type":"array"},"services":{"description":"Services to protect, in the policy's namespace. Accepts names and patterns, such as orders, or* and *.","items":{"type":"string"},"minItems":1,"nullable":true,"type":"array"},"tests":{"description":"Calls with their expected results. A change that breaks one is refused.","items":{"properties":{"expect":{"description":"Expected result.","enum":["allowed","denied"],"nullable":true,"type":"string"},"from":{"description":"Calling service.","nullable":true,"type":"string"},"port":{"description":"Called port.","maximum":65535,"minimum":1,"nullable":true,"type":"integer"},"request":{"description":"Method and path, such as GET /items/1. The default is a TCP connection.","nullable":true,"type":"string"},"to":{"description":"Called service. The default is the first of services.","nullable":true,"type":"string"}},"required":["from","expect"],"type":"object","x-kubernetes-preserve-unknown-fields":true},"nullable":true,"type":"array"}},"required":["services"],"type":"object","x-kubernetes-preserve-unknown-fields":true}
             status:
               type: object
               x-kubernetes-preserve-unknown-fields: true
@@ -334,16 +341,12 @@ spec:
         - { name: Age, type: date, jsonPath: .metadata.creationTimestamp }
         - { name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message' }
       schema:
-        # The controller validates. The API server would drop a misspelled key, and a rule without it matches more.
         openAPIV3Schema:
           type: object
           x-kubernetes-preserve-unknown-fields: true
           required: [spec]
           properties:
-            spec:
-              description: The same keys as in a file for `starling apply`. The status reports errors.
-              type: object
-              x-kubernetes-preserve-unknown-fields: true
+            spec: {"description":"Limits the requests to one service.","properties":{"headers":{"description":"The responses that get the x-ratelimit headers. The default is Refusals.","enum":["Refusals","Always"],"nullable":true,"type":"string"},"limits":{"description":"A request passes only if every limit that matches it admits it.","items":{"properties":{"burst":{"description":"Number of requests that a rate admits at once after a quiet time.","minimum":0,"nullable":true,"type":"integer"},"by":{"description":"An attribute, such as caller or header:NAME, or a list of up to 8. Each value has its own limit.","nullable":true,"x-kubernetes-preserve-unknown-fields":true},"from":{"description":"Callers, of which one must match. Omit the key for any caller.","items":{"properties":{"service":{"description":"A service account or service (front), one in another namespace (orders.bank), or a pattern (batch/*).","nullable":true,"type":"string"}},"required":["service"],"type":"object","x-kubernetes-preserve-unknown-fields":true},"minItems":1,"nullable":true,"type":"array"},"name":{"description":"Name in `starling usage`, logs and metrics.","nullable":true,"type":"string"},"overrides":{"description":"Different limits for some values of `by`.","items":{"properties":{"burst":{"description":"Burst for each value.","minimum":0,"nullable":true,"type":"integer"},"requests":{"description":"Limit for each value, or unlimited.","nullable":true,"x-kubernetes-int-or-string":true},"values":{"description":"Values of `by`. If `by` lists several attributes, each entry is a list.","items":{"x-kubernetes-preserve-unknown-fields":true},"minItems":1,"nullable":true,"type":"array"}},"required":["values","requests"],"type":"object","x-kubernetes-preserve-unknown-fields":true},"nullable":true,"type":"array"},"per":{"description":"The value second sets a rate. The others set an amount per calendar window in UTC.","enum":["second","minute","hour","day","month"],"nullable":true,"type":"string"},"requests":{"description":"Requests per period. 0 refuses all.","minimum":0,"nullable":true,"type":"integer"},"to":{"description":"Requests. A request must meet all conditions of one entry. Omit the key for any request.","items":{"properties":{"methods":{"description":"HTTP methods, in upper case.","items":{"type":"string"},"minItems":1,"nullable":true,"type":"array"},"paths":{"description":"Paths such as /items, /items/* or *.js. For gRPC, use /package.Service/Method.","items":{"type":"string"},"minItems":1,"nullable":true,"type":"array"},"ports":{"description":"Ports that clients call, not those that the program listens on.","items":{"maximum":65535,"minimum":1,"type":"integer"},"minItems":1,"nullable":true,"type":"array"}},"type":"object","x-kubernetes-preserve-unknown-fields":true},"minItems":1,"nullable":true,"type":"array"}},"required":["requests","per"],"type":"object","x-kubernetes-preserve-unknown-fields":true},"maxItems":32,"minItems":1,"nullable":true,"type":"array"},"mode":{"description":"Audit counts and logs the requests that Enforce would refuse. The default is Enforce.","enum":["Enforce","Audit"],"nullable":true,"type":"string"},"partition":{"description":"Division of a limit between nodes that do not reach each other. The default is Majority.","enum":["Majority","Share","Full"],"nullable":true,"type":"string"},"service":{"description":"A service in the quota's namespace, with all its ports and instances.","nullable":true,"type":"string"},"trustedHops":{"description":"Number of proxies in front of the ingress, used to find the client's address.","maximum":255,"minimum":0,"nullable":true,"type":"integer"}},"required":["service","limits"],"type":"object","x-kubernetes-preserve-unknown-fields":true}
             status:
               type: object
               x-kubernetes-preserve-unknown-fields: true
@@ -372,16 +375,12 @@ spec:
         - { name: Age, type: date, jsonPath: .metadata.creationTimestamp }
         - { name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message' }
       schema:
-        # The controller validates. The API server would drop a misspelled key, and a rule without it matches more.
         openAPIV3Schema:
           type: object
           x-kubernetes-preserve-unknown-fields: true
           required: [spec]
           properties:
-            spec:
-              description: The same keys as in a file for `starling apply`. The status reports errors.
-              type: object
-              x-kubernetes-preserve-unknown-fields: true
+            spec: {"description":"The places whose instances serve the service with this resource's name.","properties":{"anywhere":{"description":"Every instance serves. Replaces places.","nullable":true,"type":"boolean"},"places":{"description":"Hosts and Services. Each place has either host or service.","items":{"properties":{"cluster":{"description":"ID of the Service's cluster, in quotes. The controller adds it.","nullable":true,"type":"string"},"host":{"description":"The programs and containers of the host with this name.","nullable":true,"type":"string"},"service":{"description":"The pods of a Service, as NAME or NAMESPACE/NAME.","nullable":true,"type":"string"}},"type":"object","x-kubernetes-preserve-unknown-fields":true},"maxItems":64,"nullable":true,"type":"array"}},"type":"object","x-kubernetes-preserve-unknown-fields":true}
             status:
               type: object
               x-kubernetes-preserve-unknown-fields: true
@@ -448,11 +447,11 @@ rules:
   - { apiGroups: [""], resources: [events], verbs: [create] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch] }
-  # For `starling check`, which warns that the mesh bypasses them.
-  - { apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies], verbs: [list] }
-  - { apiGroups: [crd.projectcalico.org], resources: [networkpolicies, globalnetworkpolicies], verbs: [list] }
-  - { apiGroups: [networking.k8s.aws], resources: [applicationnetworkpolicies, clusternetworkpolicies], verbs: [list] }
-  - { apiGroups: [policy.networking.k8s.io], resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies], verbs: [list] }
+  # Where one of these may apply, a mesh call needs an Allow rule.
+  - { apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies], verbs: [list, watch] }
+  - { apiGroups: [crd.projectcalico.org], resources: [networkpolicies, globalnetworkpolicies], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.aws], resources: [applicationnetworkpolicies, clusternetworkpolicies], verbs: [list, watch] }
+  - { apiGroups: [policy.networking.k8s.io], resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies], verbs: [list, watch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [""], resources: [namespaces], resourceNames: [starling], verbs: [get] }
 ---
@@ -532,6 +531,7 @@ metadata:
 rules:
   - { apiGroups: [""], resources: [secrets, configmaps], resourceNames: [starling-controller], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [create, patch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-refused-resources], verbs: [patch] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [starling-controller], verbs: [get, patch] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
 ---
@@ -570,8 +570,7 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.5.0"
 rules:
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies, starling-safeguards], verbs: [get] }
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends, starling-refused-resources], verbs: [list, watch] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -584,14 +583,13 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.5.0"
 rules:
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-webhook], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-network-policies], verbs: [patch] }
   # Takes retired node agents out of their DaemonSet, whose rollout would otherwise wait for them.
   - { apiGroups: [""], resources: [pods], verbs: [patch] }
   # A replica that shares its node with another one evicts itself.
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create] }
-  - { apiGroups: [apps], resources: [daemonsets, deployments], resourceNames: [starling-node, starling-webhook], verbs: [get] }
+  - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -746,6 +744,8 @@ spec:
             - --node-name=$(NODE_NAME)
             - --cni-conf-dir=/etc/cni/net.d
             - --kubelet-dir=/var/lib/kubelet
+            - --capture-addresses=true
+            - --network-policies=enforce
           env:
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: STARLING_MESH_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
@@ -978,6 +978,8 @@ spec:
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix=mesh
             - --webhook=starling-webhook.starling.svc.cluster.local
+            - --capture-addresses=true
+            - --network-policies=enforce
           env:
             - name: STARLING_IDENTITY_FINGERPRINT
               valueFrom: { secretKeyRef: { name: starling-enrollers, key: fingerprint } }
@@ -1189,3 +1191,126 @@ webhooks:
     matchConditions:
       - { name: is-probe, expression: "request.userInfo.username == 'system:serviceaccount:starling:starling-webhook'" }
     namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: "starling" } }
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: starling-authorizationpolicies
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: authorizationpolicies
+    app.kubernetes.io/version: "0.5.0"
+  annotations: { admissions.enforcer/disabled: "true" }
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules: [{ apiGroups: [starling.mesh], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [authorizationpolicies] }]
+  matchConditions:
+    # A stored resource with an unknown key must still be able to lose its finalizers.
+    - { name: changes-spec, expression: "oldObject == null || object.spec != oldObject.spec" }
+  variables:
+    - { name: spec, expression: dyn(object.spec) }
+  validations:
+    - expression: "variables.spec.all(key, key in ['action', 'mode', 'replaces', 'rules', 'services', 'tests'] && variables.spec[key] != null)"
+      message: "spec has an unknown or empty key; known here: action, mode, replaces, rules, services, tests"
+    - expression: "!('rules' in variables.spec) || variables.spec['rules'] == null || variables.spec['rules'].all(of_rules, of_rules.all(key, key in ['from', 'to'] && of_rules[key] != null))"
+      message: "spec.rules[] has an unknown or empty key; known here: from, to"
+    - expression: "!('rules' in variables.spec) || variables.spec['rules'] == null || variables.spec['rules'].all(of_rules, !('from' in of_rules) || of_rules['from'] == null || of_rules['from'].all(of_from, of_from.all(key, key in ['service'] && of_from[key] != null)))"
+      message: "spec.rules[].from[] has an unknown or empty key; known here: service"
+    - expression: "!('rules' in variables.spec) || variables.spec['rules'] == null || variables.spec['rules'].all(of_rules, !('to' in of_rules) || of_rules['to'] == null || of_rules['to'].all(of_to, of_to.all(key, key in ['methods', 'paths', 'ports'] && of_to[key] != null)))"
+      message: "spec.rules[].to[] has an unknown or empty key; known here: methods, paths, ports"
+    - expression: "!('tests' in variables.spec) || variables.spec['tests'] == null || variables.spec['tests'].all(of_tests, of_tests.all(key, key in ['expect', 'from', 'port', 'request', 'to'] && of_tests[key] != null))"
+      message: "spec.tests[] has an unknown or empty key; known here: expect, from, port, request, to"
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: starling-homes
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: homes
+    app.kubernetes.io/version: "0.5.0"
+  annotations: { admissions.enforcer/disabled: "true" }
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules: [{ apiGroups: [starling.mesh], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [homes] }]
+  matchConditions:
+    # A stored resource with an unknown key must still be able to lose its finalizers.
+    - { name: changes-spec, expression: "oldObject == null || object.spec != oldObject.spec" }
+  variables:
+    - { name: spec, expression: dyn(object.spec) }
+  validations:
+    - expression: "variables.spec.all(key, key in ['anywhere', 'places'] && variables.spec[key] != null)"
+      message: "spec has an unknown or empty key; known here: anywhere, places"
+    - expression: "!('places' in variables.spec) || variables.spec['places'] == null || variables.spec['places'].all(of_places, of_places.all(key, key in ['cluster', 'host', 'service'] && of_places[key] != null))"
+      message: "spec.places[] has an unknown or empty key; known here: cluster, host, service"
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: starling-quotas
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: quotas
+    app.kubernetes.io/version: "0.5.0"
+  annotations: { admissions.enforcer/disabled: "true" }
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules: [{ apiGroups: [starling.mesh], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [quotas] }]
+  matchConditions:
+    # A stored resource with an unknown key must still be able to lose its finalizers.
+    - { name: changes-spec, expression: "oldObject == null || object.spec != oldObject.spec" }
+  variables:
+    - { name: spec, expression: dyn(object.spec) }
+  validations:
+    - expression: "variables.spec.all(key, key in ['headers', 'limits', 'mode', 'partition', 'service', 'trustedHops'] && variables.spec[key] != null)"
+      message: "spec has an unknown or empty key; known here: headers, limits, mode, partition, service, trustedHops"
+    - expression: "!('limits' in variables.spec) || variables.spec['limits'] == null || variables.spec['limits'].all(of_limits, of_limits.all(key, key in ['burst', 'by', 'from', 'name', 'overrides', 'per', 'requests', 'to'] && of_limits[key] != null))"
+      message: "spec.limits[] has an unknown or empty key; known here: burst, by, from, name, overrides, per, requests, to"
+    - expression: "!('limits' in variables.spec) || variables.spec['limits'] == null || variables.spec['limits'].all(of_limits, !('from' in of_limits) || of_limits['from'] == null || of_limits['from'].all(of_from, of_from.all(key, key in ['service'] && of_from[key] != null)))"
+      message: "spec.limits[].from[] has an unknown or empty key; known here: service"
+    - expression: "!('limits' in variables.spec) || variables.spec['limits'] == null || variables.spec['limits'].all(of_limits, !('overrides' in of_limits) || of_limits['overrides'] == null || of_limits['overrides'].all(of_overrides, of_overrides.all(key, key in ['burst', 'requests', 'values'] && of_overrides[key] != null)))"
+      message: "spec.limits[].overrides[] has an unknown or empty key; known here: burst, requests, values"
+    - expression: "!('limits' in variables.spec) || variables.spec['limits'] == null || variables.spec['limits'].all(of_limits, !('to' in of_limits) || of_limits['to'] == null || of_limits['to'].all(of_to, of_to.all(key, key in ['methods', 'paths', 'ports'] && of_to[key] != null)))"
+      message: "spec.limits[].to[] has an unknown or empty key; known here: methods, paths, ports"
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: starling-authorizationpolicies
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: authorizationpolicies
+    app.kubernetes.io/version: "0.5.0"
+  annotations: { admissions.enforcer/disabled: "true" }
+spec:
+  policyName: starling-authorizationpolicies
+  validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: starling-homes
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: homes
+    app.kubernetes.io/version: "0.5.0"
+  annotations: { admissions.enforcer/disabled: "true" }
+spec:
+  policyName: starling-homes
+  validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: starling-quotas
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: quotas
+    app.kubernetes.io/version: "0.5.0"
+  annotations: { admissions.enforcer/disabled: "true" }
+spec:
+  policyName: starling-quotas
+  validationActions: [Deny]

@@ -15,6 +15,7 @@
 {{ include "starling.role" (list . "controller" "Role") }}
   - { apiGroups: [""], resources: [secrets, configmaps], resourceNames: [starling-controller], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [create, patch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-refused-resources], verbs: [patch] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [starling-controller], verbs: [get, patch] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
 {{- range $role, $verbs := dict "view" "get, list, watch" "admin" "create, update, patch, delete, deletecollection" }}
@@ -27,6 +28,11 @@ metadata:
 rules:
   - { apiGroups: [starling.mesh], resources: [authorizationpolicies, quotas, homes], verbs: [{{ $verbs }}] }
 {{- end }}
+---
+# The controller fills it for `starling check`.
+apiVersion: v1
+kind: ConfigMap
+{{ include "starling.metadata" (list . "refused-resources" true) }}
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -5,7 +5,10 @@
 {{- /* The singular "quota" would take `kubectl get quota` away from ResourceQuota. */}}
 {{- $quota := dict "kind" "Quota" "plural" "quotas" "singular" "meshquota" }}
 {{- $home := dict "kind" "Home" "plural" "homes" "singular" "home" "shortNames" (list "meshhome") }}
+{{- $schemas := .Files.Get "schemas.yaml" | fromYaml }}
 {{- range list $policy $quota $home }}
+{{- $schema := get $schemas .kind }}
+{{- include "starling.keepAllKeys" $schema }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -29,16 +32,12 @@ spec:
         - { name: Age, type: date, jsonPath: .metadata.creationTimestamp }
         - { name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message' }
       schema:
-        # The controller validates. The API server would drop a misspelled key, and a rule without it matches more.
         openAPIV3Schema:
           type: object
           x-kubernetes-preserve-unknown-fields: true
           required: [spec]
           properties:
-            spec:
-              description: The same keys as in a file for `starling apply`. The status reports errors.
-              type: object
-              x-kubernetes-preserve-unknown-fields: true
+            spec: {{ toJson $schema }}
             status:
               type: object
               x-kubernetes-preserve-unknown-fields: true

@@ -7,7 +7,7 @@ use anyhow::Context;
 use jiff::Timestamp;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use starling_admin::Client;
+use starling_admin::{CheckReport, CheckState, Client};
 use starling_apply::{Instances, merge_checked};
 use starling_documents::{Document, DocumentName, HOME_KIND, Store};
 use starling_proto::ServiceName;
@@ -26,7 +26,7 @@ use super::review::Review;
 use super::status::{self, Assessment, Reason, Verdict};
 use super::watches::Watches;
 use crate::api::{Cluster, EVENT};
-use crate::route_backends;
+use crate::{refused_resources, route_backends};
 
 /// A round waits until no resource has changed for this long, so that those of one `kubectl apply` take effect together.
 const QUIET_PERIOD: Duration = Duration::from_millis(250);
@@ -45,6 +45,8 @@ pub(super) struct Reconciler {
     late: BTreeMap<DocumentName, BTreeSet<String>>,
     /// The stored route backends; `None` before the first write.
     route_backends: Option<BTreeSet<ServiceName>>,
+    /// The stored refusals; `None` before the first write.
+    refusals: Option<Vec<CheckReport>>,
     direct_callers: DirectCallers,
 }
 
@@ -56,6 +58,7 @@ impl Reconciler {
             inventory: None,
             late: BTreeMap::new(),
             route_backends: None,
+            refusals: None,
             direct_callers: DirectCallers::default(),
         }
     }
@@ -110,6 +113,7 @@ impl Reconciler {
             self.write_status(route, None).await;
         }
         if resources.is_empty() && inventory.is_empty() {
+            self.save_refusals(Vec::new()).await;
             return Ok(RESYNC_INTERVAL);
         }
 
@@ -153,15 +157,30 @@ impl Reconciler {
         let direct_calls = self.direct_callers.recent(Timestamp::now());
         let review = Review::new(&store, &instances, &services, &direct_calls);
         let signed: BTreeSet<_> = changes.signed.iter().map(Document::name).collect();
+        let mut refusals = Vec::new();
         for resource in resources.iter().filter(|resource| !signed.contains(&resource.name)) {
             if let Some(assessment) = changes.rejected.remove(&resource.name) {
-                self.report_rejected(resource, assessment, &store, &instances).await;
+                refusals.extend(self.report_rejected(resource, assessment, &store, &instances).await);
             } else if let Ok(manifest) = &resource.manifest {
                 self.report_accepted(resource, review.verdict(manifest, keys.public_key(&resource.name.namespace)))
                     .await;
             }
         }
+        self.save_refusals(refusals).await;
         Ok(if signed.is_empty() { RESYNC_INTERVAL } else { Duration::ZERO })
+    }
+
+    /// Lets `starling check` report the refused resources. A failed write is repeated in the next round.
+    async fn save_refusals(&mut self, mut refusals: Vec<CheckReport>) {
+        // The list is cut off, and must not lose a failure to warnings.
+        refusals.sort_by_key(|refusal| refusal.state != CheckState::Failed);
+
+        if self.refusals.as_ref() != Some(&refusals) {
+            match refused_resources::save(&self.cluster, &refusals).await {
+                Ok(()) => self.refusals = Some(refusals),
+                Err(error) => tracing::warn!(%error, "`starling check` cannot report refused resources"),
+            }
+        }
     }
 
     /// Lets the node agents offer the Services that this cluster's routes lead to. `store` has the versions about to be published.
@@ -233,8 +252,11 @@ impl Reconciler {
             verdict.accepted.add(&format!("not yet known to {}{more}", names.join(", ")));
         }
         self.write_status(resource, Some(&verdict)).await;
+        self.write_event(resource, status::event(resource, &verdict)).await;
+    }
 
-        if let Some(event) = status::event(resource, &verdict).and_then(|event| serde_json::from_value(event).ok()) {
+    async fn write_event(&self, resource: &Resource, event: Option<Value>) {
+        if let Some(event) = event.and_then(|event| serde_json::from_value(event).ok()) {
             let events = self.cluster.api(EVENT, Some(&resource.name.namespace));
             if let Err(error) = events.create(&PostParams::default(), &event).await {
                 tracing::warn!(%error, "cannot write an event for {}", resource.name);
@@ -242,15 +264,17 @@ impl Reconciler {
         }
     }
 
+    /// Returns the result for `starling check`.
     async fn report_rejected(
         &self,
         resource: &Resource,
         mut assessment: Assessment,
         store: &Store,
         instances: &Instances,
-    ) {
+    ) -> Option<CheckReport> {
         if assessment.reason == Reason::NotAllowed && self.may_be_foreign(resource, instances) {
-            return self.write_status(resource, None).await;
+            self.write_status(resource, None).await;
+            return None;
         }
 
         let current = store.ordinary(&resource.name);
@@ -259,7 +283,10 @@ impl Reconciler {
         } else {
             assessment.add("no version is in effect");
         }
-        self.write_status(resource, Some(&assessment.into())).await;
+
+        self.write_status(resource, Some(&assessment.clone().into())).await;
+        self.write_event(resource, status::refusal_event(resource, &assessment)).await;
+        status::refusal_check(resource, &assessment)
     }
 
     async fn report_pending(&self, resources: &[Resource], cause: &str) {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
+use starling_admin::{CheckReport, CheckState};
 use starling_proto::Finding;
 
 use super::resource::Resource;
@@ -46,6 +47,10 @@ impl Assessment {
         self.message = format!("{}; {remark}", self.message);
     }
 
+    fn short_message(&self) -> String {
+        self.message.chars().take(MAX_MESSAGE).collect()
+    }
+
     fn condition(&self, kind: &str, resource: &Resource, previous: &Value) -> Value {
         let status = match self.reason {
             Reason::Accepted | Reason::ResolvedRefs => "True",
@@ -64,7 +69,7 @@ impl Assessment {
             "type": kind,
             "status": status,
             "reason": self.reason,
-            "message": self.message.chars().take(MAX_MESSAGE).collect::<String>(),
+            "message": self.short_message(),
             "lastTransitionTime": since,
             "observedGeneration": resource.generation,
         })
@@ -150,12 +155,37 @@ pub(super) fn event(resource: &Resource, verdict: &Verdict) -> Option<Value> {
     let known = resource.status["conditions"][0]["message"].as_str().unwrap_or_default();
     let message = verdict.direct_callers.as_ref().filter(|message| !known.contains(*message))?;
 
-    Some(api::warning_event(
-        &resource.reference,
-        "DirectCallers",
-        message,
-        &json!({"component": "starling-controller"}),
-    ))
+    Some(warning_event(resource, "DirectCallers", message))
+}
+
+/// The event for a refusal that the status does not show yet.
+pub(super) fn refusal_event(resource: &Resource, refusal: &Assessment) -> Option<Value> {
+    let is_shown = own_entries(resource).chain([&resource.status]).any(|entry| {
+        let accepted = &entry["conditions"][0];
+        accepted["observedGeneration"] == resource.generation && accepted["reason"] == json!(refusal.reason)
+    });
+    if is_shown || refusal.reason == Reason::Pending {
+        return None;
+    }
+
+    Some(warning_event(resource, &format!("{:?}", refusal.reason), &refusal.short_message()))
+}
+
+/// The result of `starling check` for a refused resource.
+pub(super) fn refusal_check(resource: &Resource, refusal: &Assessment) -> Option<CheckReport> {
+    let state = match refusal.reason {
+        Reason::Pending => return None,
+        // An administrator's override is deliberate, and is in effect.
+        Reason::Conflict => CheckState::Warning,
+        _ => CheckState::Failed,
+    };
+
+    let found = format!("{} is refused: {}", resource.name, refusal.short_message());
+    Some(CheckReport::new("resources", state, found, "correct or delete the resource"))
+}
+
+fn warning_event(resource: &Resource, reason: &str, message: &str) -> Value {
+    api::warning_event(&resource.reference, reason, message, &json!({"component": "starling-controller"}))
 }
 
 /// Formats problems for a message.

@@ -355,3 +355,18 @@ fn status_and_one_event_name_the_direct_callers_of_the_same_service() {
         assert_eq!(status::event(&resource, &verdict), None);
     }
 }
+
+#[test]
+fn refusal_fails_check_and_gets_one_event() {
+    let mut route = route("shop");
+    let invalid = Assessment::new(Reason::Invalid, "spec.rules: unknown key");
+    assert_eq!(status::refusal_event(&route, &invalid).unwrap()["reason"], "Invalid");
+
+    route.status = status::update(&route, Some(&invalid.clone().into())).unwrap();
+    assert_eq!(status::refusal_event(&route, &invalid), None);
+
+    let state = |reason| status::refusal_check(&route, &Assessment::new(reason, "")).map(|check| check.state);
+    assert_eq!(state(Reason::Invalid), Some(starling_admin::CheckState::Failed));
+    assert_eq!(state(Reason::Conflict), Some(starling_admin::CheckState::Warning));
+    assert_eq!(state(Reason::Pending), None);
+}
