@@ -340,6 +340,17 @@ mod tests {
     }
 
     #[test]
+    fn proxies_are_on_unless_the_configuration_sets_them() {
+        let proxies = |config: &str| {
+            let variables = Sidecar { config: config.to_owned(), ..sidecar() }.environment().into_iter();
+            variables.filter(|(name, _)| name.contains("PROXY")).map(|(_, address)| address).collect::<Vec<_>>()
+        };
+
+        assert_eq!(proxies(""), ["127.0.0.1:4140", "127.0.0.1:4141"]);
+        assert_eq!(proxies("[proxy]\nsocks5 = 'off'"), ["127.0.0.1:4140"]);
+    }
+
+    #[test]
     fn volume_on_disk_does_not_block_the_autoscaler() {
         for (before, after) in [(Value::Null, "starling-data"), ("cache".into(), "cache,starling-data")] {
             let metadata = json!({"annotations": {EVICTABLE_VOLUMES: before}});

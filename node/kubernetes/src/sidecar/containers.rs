@@ -8,6 +8,8 @@ use crate::objects::{Offer, Pod, Service};
 
 /// User of the image.
 const USER: u32 = 65532;
+/// Keys of `[proxy]`, and their addresses. A container of `kubectl debug` cannot resolve mesh names, so it needs a proxy.
+const PROXIES: [(&str, &str); 2] = [("http", "127.0.0.1:4140"), ("socks5", "127.0.0.1:4141")];
 
 impl Sidecar {
     fn arguments(&self, pod: &Pod, offers: &[Offer], services: &[&Service], to: &Destination<'_>) -> Vec<String> {
@@ -58,7 +60,16 @@ impl Sidecar {
             ("DNS_SUFFIX", &self.suffix),
             ("NODE_SHARDS", "1"),
         ];
-        variables.map(|(key, value)| (format!("STARLING_{key}"), value.to_owned())).to_vec()
+        let mut variables = variables.map(|(key, value)| (format!("STARLING_{key}"), value.to_owned())).to_vec();
+
+        // A variable would override the user's configuration.
+        let config: toml::Table = self.config.parse().unwrap_or_default();
+        for (key, address) in PROXIES {
+            if config.get("proxy").and_then(|proxy| proxy.get(key)).is_none() {
+                variables.push((format!("STARLING_PROXY_{}", key.to_ascii_uppercase()), address.to_owned()));
+            }
+        }
+        variables
     }
 
     pub(super) fn container(&self, pod: &Pod, offers: &[Offer], services: &[&Service], to: &Destination<'_>) -> Value {

@@ -11,7 +11,7 @@ use crate::objects::{
 /// Ports of the sidecar itself. A Service may list them, for example for metrics, but the agent refuses to offer them.
 const AGENT_PORTS: [u16; 6] = [53, 4140, 4141, 4150, ADMIN_PORT, 7947];
 const GOSSIP_PORT: u16 = 7946;
-/// Annotation for programs that admit only 127.0.0.1.
+/// Annotation for programs that admit only 127.0.0.1. The agent's default is the pod's address.
 const SOURCE_ADDRESS: &str = "starling.mesh/source-address";
 
 /// Whether the Service with the name of the pod's service account leads to other pods, as for a worker beside web pods.
@@ -104,8 +104,10 @@ fn port_config(pod: &Pod, offer: &Offer, port: &OfferedPort) -> Vec<String> {
         format!("address = \"127.0.0.1:{}\"", port.target),
         format!("port = {}", port.port),
         format!("protocol = \"{}\"", port.protocol),
-        format!("source_address = {}", quoted(pod.metadata.annotation(SOURCE_ADDRESS).unwrap_or("127.0.0.6"))),
     ];
+    if let Some(address) = pod.metadata.annotation(SOURCE_ADDRESS) {
+        lines.push(format!("source_address = {}", quoted(address)));
+    }
     if let Some(limit) = &offer.limit {
         lines.push(format!("limit = {}", limit.parse::<u32>().map_or_else(|_| quoted(limit), Value::from)));
     }
@@ -190,13 +192,14 @@ mod tests {
     }
 
     #[test]
-    fn annotation_chooses_the_source_address() {
-        for (annotations, address) in [(json!({}), "127.0.0.6"), (json!({SOURCE_ADDRESS: "127.0.0.1"}), "127.0.0.1")] {
+    fn only_the_annotation_sets_a_source_address() {
+        let annotated = (json!({SOURCE_ADDRESS: "127.0.0.1"}), Some("source_address = \"127.0.0.1\""));
+        for (annotations, expected) in [(json!({}), None), annotated] {
             let spec = json!({"containers": [{"ports": [{"containerPort": 6379}]}]});
             let pod: Pod = from_manifest(&json!({"metadata": {"annotations": annotations}, "spec": spec})).unwrap();
 
             let config = service_config(&pod, &pod.annotated_offer().unwrap(), false);
-            assert!(config.contains(&format!("source_address = \"{address}\"")), "{config}");
+            assert_eq!(config.lines().find(|line| line.starts_with("source_address")), expected);
         }
     }
 
