@@ -100,3 +100,17 @@ def stateful_set(template: Manifest) -> tuple[Manifest, ...]:
 def network_policy(name: str, namespace: str, selector: dict[str, str], **directions: list[Manifest]) -> Manifest:
     spec = {"podSelector": {"matchLabels": selector}, "policyTypes": [direction.capitalize() for direction in directions], **directions}
     return {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name, "namespace": namespace}, "spec": spec}
+
+
+def cilium_definition(kind: str, scope: str) -> Manifest:
+    """A minimal CRD for one of Cilium's kinds of policies."""
+    plural = f"{kind.lower().removesuffix('y')}ies"
+    version = {"name": "v2", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}}
+    spec = {"group": "cilium.io", "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": [version]}
+    return {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": f"{plural}.cilium.io"}, "spec": spec}
+
+
+def cilium_policy(name: str, namespace: str | None, direction: str) -> Manifest:
+    """Denies all traffic in one direction. Without a namespace, it covers the cluster."""
+    kind = "CiliumNetworkPolicy" if namespace else "CiliumClusterwideNetworkPolicy"
+    return {"apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": name, "namespace": namespace}, "spec": {"endpointSelector": {}, direction: [{}]}}

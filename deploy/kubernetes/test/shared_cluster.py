@@ -20,7 +20,7 @@ CLUSTERS = {
     "names": ("names", "ports", "pod_ips", "recovery"),
     "services": ("services", "ingress", "resources", "network_policies"),
     "sidecar": ("sidecar", "own"),
-    "upgrade": ("upgrade_from_latest", "upgrade_refused", "fallback", "upgrade"),
+    "upgrade": ("upgrade_from_latest", "upgrade_refused", "upgrade_defaults", "fallback", "upgrade"),
 }
 
 REMOVE_OBJECTS = """

@@ -157,4 +157,4 @@ def test_flushed_set_is_restored(mesh):
     """A flushed set is restored, and the chart refuses a wrong value."""
     mesh.run("for netns in /run/netns/*; do nsenter --net=$netns nft flush set inet starling-pod services || :; done", "node1")
     expect(mesh, "front", "second:8080", "web-2:8080")
-    assert "must be true, false or auto" in mesh.attempt("helm template deploy/kubernetes/chart --set nodeAgent.captureAddresses=off").stderr
+    assert "must be true or false" in mesh.attempt("helm template deploy/kubernetes/chart --set nodeAgent.captureAddresses=off").stderr

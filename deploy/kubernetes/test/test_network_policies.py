@@ -1,12 +1,13 @@
 """NetworkPolicies allow the same calls before and after the label. enforcer.py stands in for the network plugin."""
 
 import json
+import re
 
 import pytest
 from enforcer import enforce
-from manifests import PORT_SERVER, network_policy, pod, service
+from manifests import PORT_SERVER, cilium_definition, cilium_policy, network_policy, pod, policy, service
 from mesh import Mesh, wait
-from steps import ROLLOUT, check_of, expect, guide, install_chart, responses
+from steps import ROLLOUT, UPGRADE, check_of, expect, guide, install_chart, responses, sign
 
 pytestmark = pytest.mark.sequential
 
@@ -127,6 +128,57 @@ def test_new_labels_of_pods_and_namespaces_apply(mesh):
         mesh.until(f"({call} 2>&1 || :) | grep 403")
         mesh.run(f"kubectl {undo}")
         mesh.until(call)
+
+
+def test_plugin_policy_closes_its_namespace_until_a_rule_allows_the_call(mesh):
+    """The CRD comes after the agents have started. Only the object exists: no plugin enforces it."""
+    call = "curl -s -m 5 http://front.shop.mesh/"
+    mesh.apply(cilium_definition("CiliumNetworkPolicy", "Namespaced"), cilium_definition("CiliumClusterwideNetworkPolicy", "Cluster"))
+    mesh.run("kubectl wait crd --all --for=condition=Established")
+    mesh.apply(cilium_policy("lock", "shop", "ingress"))
+
+    mesh.until(f"{call} | grep 'cannot evaluate CiliumNetworkPolicy shop/lock'")
+    mesh.until("kubectl -n shop get events --field-selector reason=MeshCallsRestricted | grep ciliumnetworkpolicy/lock")
+    assert "all calls to db.shop, front.shop are refused" in check_of(mesh, "node1")
+    assert "cannot evaluate CiliumNetworkPolicy shop/lock" in mesh.run("starling --kube plan --label shop")
+    mesh.run("curl -sf -m 5 http://tool.team.mesh/")
+
+    (advised,) = re.findall("`(kubectl .*?)`", mesh.run(call))
+    mesh.run(advised)
+    mesh.until(f"{call} -f")
+    mesh.run(advised.replace("=true", "-"))
+    mesh.until(f"! {call} -f")
+
+    for_vms = json.loads(policy("front")) | {"spec": {"services": ["front"], "rules": [{"from": [{"service": "web.default"}]}]}}
+    sign(mesh, "apply -f -", json.dumps(for_vms))
+    mesh.until(f"{call} -f")
+    sign(mesh, "delete AuthorizationPolicy shop/front")
+    mesh.run("kubectl -n shop delete ciliumnetworkpolicy lock")
+
+
+def test_cluster_wide_plugin_policy_restricts_the_calls_of_pods(mesh):
+    mesh.until("kubectl -n shop exec front -- wget -qO- http://web.mesh./")
+    mesh.apply(cilium_policy("no-egress", None, "egress"))
+    expect(mesh, "front", "web.mesh.", "403")
+    mesh.until("kubectl get events --field-selector reason=MeshCallsRestricted | grep ciliumclusterwidenetworkpolicy/no-egress")
+
+    rule = {"services": ["web"], "rules": [{"from": [{"service": "default.shop"}]}]}
+    sign(mesh, "apply -f -", json.dumps({"apiVersion": "starling/v1", "kind": "AuthorizationPolicy", "metadata": {"name": "web"}, "spec": rule}))
+    mesh.until("kubectl -n shop exec front -- wget -qO- http://web.mesh./")
+    sign(mesh, "delete AuthorizationPolicy default/web")
+    expect(mesh, "front", "web.mesh.", "403")
+
+    mesh.run("kubectl delete crd --all")
+    mesh.until("kubectl -n shop exec front -- wget -qO- http://web.mesh./")
+
+
+def test_age_of_objects_changes_no_setting(mesh):
+    """0.5.0 would only audit, and no longer capture addresses."""
+    mesh.run(f"""kubectl -n starling delete configmap starling-capture-addresses starling-network-policies
+        {UPGRADE} --set nodeAgent.captureAddresses=auto,nodeAgent.networkPolicies=auto
+        kubectl -n starling rollout restart daemonset/starling-node && {ROLLOUT}""")
+
+    expect(mesh, "front", "db", "403")
 
 
 def test_agent_enforces_after_a_restart_without_the_api_server(mesh, before):

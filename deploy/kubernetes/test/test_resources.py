@@ -7,7 +7,7 @@ import pytest
 from manifests import pod, service
 from mesh import Mesh, wait
 from resources import expect, policy, resource, route, route_definition
-from steps import ORDERS, UPGRADE, guide, join, status_of
+from steps import ORDERS, UPGRADE, check_of, guide, join, status_of
 
 pytestmark = pytest.mark.sequential
 
@@ -18,6 +18,8 @@ pytestmark = pytest.mark.sequential
 CONTROLLER = "starling.mesh/controller"
 POLICIES = "crd/authorizationpolicies.starling.mesh"
 GET_ONLY = {"to": [{"methods": ["GET"]}]}
+# Only the controller knows the methods.
+MISSPELLED_METHOD = {"to": [{"methods": ["PTU"]}]}
 
 
 def set_quota(mesh: Mesh, requests: int) -> str:
@@ -88,14 +90,51 @@ def test_invalid_edits_keep_the_last_good_version(mesh):
     assert not mesh.run("kubectl -n shop get quota -o name"), "`quota` must still mean ResourceQuota"
     assert "Kubernetes resource" in mesh.attempt(f"{apply} --for 1m", stdin=json.dumps(policy("orders", {"to": [{"methods": ["PUT"]}]}))).stderr
 
-    for key, value in (("form", [{"service": "front"}]), ("from", None)):
-        mesh.apply(policy("orders", {key: value, "to": [{"methods": ["PUT"]}]}))
-        message = expect(mesh, "meshpolicy/orders", "Invalid")
-        assert f"spec.rules[0].{key}" in message and "revision 1 stays in effect" in message, message
+    mesh.apply(policy("orders", MISSPELLED_METHOD))
+    message = expect(mesh, "meshpolicy/orders", "Invalid")
+    assert "spec.rules[0].to[0].methods[0]" in message and "revision 1 stays in effect" in message, message
+    mesh.until("kubectl -n shop get events --field-selector reason=Invalid | grep PTU")
+    wait("check fails", lambda: re.search("failed +resources +AuthorizationPolicy shop/orders", check_of(mesh, "node1")))
     assert [status_of(mesh, "GET"), status_of(mesh, "PUT")] == ["200", "403"]
 
     mesh.apply(policy("orders", GET_ONLY), policy("old", GET_ONLY))
     expect(mesh, "meshpolicy/old", "Accepted")
+    wait("check passes", lambda: "shop/orders is refused" not in check_of(mesh, "node1"))
+
+
+@pytest.mark.parametrize(("manifest", "cause"), [
+    (policy("bad", {"form": [{"service": "front"}]}), "spec.rules[] has an unknown or empty key; known here: from, to"),
+    (policy("bad", {"from": None}), "spec.rules[] has an unknown or empty key"),
+    (policy("bad", {"to": [{"path": ["/"]}]}), "spec.rules[].to[] has an unknown or empty key"),
+    (policy("bad", {"from": []}), "spec.rules[0].from"),
+    (resource("AuthorizationPolicy", "bad", services=["bad"], action="deny"), "spec.action"),
+    (resource("Quota", "bad", service="bad", limits=[{"requests": "many", "per": "second"}]), "spec.limits[0].requests"),
+    (resource("Home", "bad", places=[{"node": "vm1"}]), "spec.places[] has an unknown or empty key"),
+])
+def test_api_server_refuses_an_invalid_resource_even_without_client_validation(mesh, manifest, cause):
+    refused = mesh.attempt("kubectl create --validate=false -f -", stdin=json.dumps(manifest))
+
+    assert refused.returncode and cause in refused.stderr, refused
+
+
+def test_api_server_accepts_all_forms_of_a_quota_and_explains_keys(mesh):
+    overrides = [{"values": [["front", "GET"]], "requests": "unlimited"}, {"values": [["cart", "GET"]], "requests": 5, "burst": 9}]
+    limits = [{"requests": 10**12, "per": "second", "by": ["caller", "method"], "overrides": overrides}, {"requests": 0, "per": "day", "by": "caller", **GET_ONLY}]
+    quota = resource("Quota", "all", service="orders", limits=limits, trustedHops=1)
+
+    stored = json.loads(mesh.run("kubectl create --dry-run=server -o json -f -", stdin=json.dumps(quota)))
+    assert stored["spec"] == quota["spec"]
+    assert "Ports that clients call" in mesh.run("kubectl explain meshpolicy.spec.rules.to.ports")
+
+
+def test_unknown_key_reaches_the_controller_without_the_admission_policy(mesh):
+    """If the API server dropped the key, the rule would allow every caller."""
+    mesh.run("kubectl delete validatingadmissionpolicybinding starling-authorizationpolicies")
+    for key, value in (("form", [{"service": "front"}]), ("from", None)):
+        manifest = json.dumps(policy("typo", {key: value, **GET_ONLY}))
+        mesh.until(f"echo '{manifest}' | kubectl create --validate=false -f -")
+        assert f"spec.rules[0].{key}" in expect(mesh, "meshpolicy/typo", "Invalid")
+        mesh.run("kubectl -n shop delete meshpolicy/typo")
 
 
 def test_controller_catches_up_and_reverts_nothing(mesh):
@@ -134,7 +173,7 @@ def test_policy_lasts_as_long_as_its_namespace(mesh):
 def test_renamed_policy_stays_until_its_successor_is_valid(mesh):
     mesh.apply(policy("before", GET_ONLY))
     expect(mesh, "meshpolicy/before", "Accepted")
-    mesh.apply(policy("after", {"form": []}))
+    mesh.apply(policy("after", MISSPELLED_METHOD))
     mesh.run("kubectl -n shop delete meshpolicy/before")
     wait("the status says so", lambda: "shop/before waits" in expect(mesh, "meshpolicy/after", "Invalid"))
     mesh.run("starling get AuthorizationPolicy shop/before")

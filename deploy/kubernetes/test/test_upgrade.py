@@ -1,4 +1,4 @@
-"""Upgrades of an installation that began without the markers, under load, after bad upgrades that must leave its agents alone."""
+"""Upgrades of an installation that has features off, under load, after bad upgrades that must leave its agents alone."""
 
 import json
 
@@ -34,7 +34,6 @@ def released_revision(mesh):
 
 
 def test_latest_release_installs(mesh):
-    """The values are the defaults of an installation that began without the markers."""
     install_release(mesh, LATEST_RELEASE, "--set nodeAgent.captureAddresses=false,nodeAgent.networkPolicies=audit")
     # As the guide of 0.2b recommends.
     mesh.apply(network_policy("deny-all", "shop", {}, ingress=[]))
@@ -49,9 +48,7 @@ def test_bad_upgrades_stop_at_the_first_node(mesh):
 @pytest.mark.usefixtures("released_revision")
 def test_busy_upgrade_takes_one_node_at_a_time(mesh):
     with under_load(mesh, from_pod=f"{FROM_POD} session=db-tcp.shop.mesh.", may_bypass=True):
-        # The upgrade creates them again, long after the DaemonSet.
-        mesh.run("kubectl -n starling delete configmap starling-capture-addresses starling-network-policies")
-        mesh.run(f"{UPGRADE} --set image.tag=,nodeAgent.captureAddresses=auto,nodeAgent.networkPolicies=auto")
+        mesh.run(f"{UPGRADE} --set image.tag=")
         finish_rollout(mesh)
 
         first, second = sorted(agents(mesh).values(), key=lambda agent: agent["metadata"]["creationTimestamp"])

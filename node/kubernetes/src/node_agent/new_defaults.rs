@@ -22,7 +22,7 @@ use crate::settings::Settings;
 
 starling_proto::until_protocol!(
     6,
-    "delete this module, `PreviousAgents::arguments`, the chart's new-defaults.yaml, and their tests in the cluster"
+    "delete this module, `PreviousAgents::arguments`, the chart's new-defaults.yaml, and test_upgrade_defaults.py"
 );
 
 /// Maximum number of causes, and of calls for each cause, in the error.
