@@ -20,6 +20,8 @@ const WATCH_SECONDS: u32 = 20;
 /// A read times out this long after a watch should have ended.
 const READ_MARGIN: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a node agent's single requests. The agent starts and stops without the API server.
+pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// Short, because a new pod waits until its node agent sees it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum retry delay for cluster-wide lists, which all nodes request at once when the API server returns.

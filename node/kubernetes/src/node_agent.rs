@@ -42,7 +42,7 @@ pub(crate) use self::takeover::Takeover;
 use self::unlabelled::UnlabelledPods;
 use self::watches::Watches;
 use crate::addresses::{AddressWatches, Addresses};
-use crate::api::{Cluster, NODE};
+use crate::api::{API_TIMEOUT, Cluster, NODE};
 use crate::cni::{NodeDirs, STOPPED, install};
 use crate::direct::DirectCalls;
 use crate::network_policy::NetworkPolicies;
@@ -52,8 +52,6 @@ use crate::pods::Pods;
 use crate::settings::Settings;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-/// Timeout of single requests to the API server. The agent starts and stops without it.
-const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of comparing the CNI configuration, the network namespaces and the rules of one pod.
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum wait for the API server to report a pod that the runtime starts. It never reports static pods by their UID.

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use super::API_TIMEOUT;
 use super::watches::Watches;
-use crate::api::{self, Cluster, DAEMON_SET, DAEMON_SET_NAME};
+use crate::api::{self, API_TIMEOUT, Cluster, DAEMON_SET, DAEMON_SET_NAME};
 
 /// Time for the `DaemonSet` to create the next pod. Other nodes may already be uninstalling, so it must stay below their
 /// [`CAPTURE_GRACE`](super::unlabelled::CAPTURE_GRACE).

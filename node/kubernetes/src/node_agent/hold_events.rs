@@ -10,9 +10,8 @@ use starling_agent::Workloads;
 use starling_proto::{Endpoint, Finding, Place, ServiceName, Severity};
 use tokio::task::JoinSet;
 
-use super::API_TIMEOUT;
 use super::watches::Watches;
-use crate::api::{self, Cluster};
+use crate::api::{self, API_TIMEOUT, Cluster};
 use crate::objects::Offer;
 use crate::plan::{Plan, Workload};
 use crate::pods::instance_name;

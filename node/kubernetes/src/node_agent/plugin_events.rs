@@ -6,8 +6,7 @@ use kube::api::PostParams;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::API_TIMEOUT;
-use crate::api::{self, Cluster};
+use crate::api::{self, API_TIMEOUT, Cluster};
 use crate::network_policy::plugin_policy::PluginPolicy;
 use crate::plan::Plan;
 
