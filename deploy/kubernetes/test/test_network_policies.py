@@ -172,15 +172,6 @@ def test_cluster_wide_plugin_policy_restricts_the_calls_of_pods(mesh):
     mesh.until("kubectl -n shop exec front -- wget -qO- http://web.mesh./")
 
 
-def test_age_of_objects_changes_no_setting(mesh):
-    """0.5.0 would only audit, and no longer capture addresses."""
-    mesh.run(f"""kubectl -n starling delete configmap starling-capture-addresses starling-network-policies
-        {UPGRADE} --set nodeAgent.captureAddresses=auto,nodeAgent.networkPolicies=auto
-        kubectl -n starling rollout restart daemonset/starling-node && {ROLLOUT}""")
-
-    expect(mesh, "front", "db", "403")
-
-
 def test_agent_enforces_after_a_restart_without_the_api_server(mesh, before):
     process = mesh.run("pgrep -f '^/usr/bin/starling k8s node'", "node2")
     mesh.run("pkill -STOP -x kube-apiserver", "control")
@@ -191,6 +182,15 @@ def test_agent_enforces_after_a_restart_without_the_api_server(mesh, before):
     mesh.run("pkill -CONT -x kube-apiserver", "control")
     mesh.until("kubectl get nodes")
     wait("the same table", lambda: reachability(mesh) == before)
+
+
+def test_age_of_objects_changes_no_setting(mesh):
+    """0.5.0 would only audit, and no longer capture addresses."""
+    mesh.run(f"""kubectl -n starling delete configmap starling-capture-addresses starling-network-policies
+        {UPGRADE} --set nodeAgent.captureAddresses=auto,nodeAgent.networkPolicies=auto
+        kubectl -n starling rollout restart daemonset/starling-node && {ROLLOUT}""")
+
+    expect(mesh, "front", "db", "403")
 
 
 def test_audit_lets_calls_pass_and_check_names_the_policies(mesh):

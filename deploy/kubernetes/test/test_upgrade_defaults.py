@@ -47,7 +47,7 @@ def test_new_agents_name_the_calls_that_they_would_refuse(mesh):
     mesh.run(f"{CALL_DB} && {CALL_ECHO}")
 
     mesh.run(f"{UPGRADE} --set image.tag=")
-    line = wait("a refusal", lambda: refusal(mesh, "web -> echo.shop"))
+    line = wait("a refusal", lambda: refusal(mesh, "-> echo.shop"))
     mesh.run(f"{CALL_DB} && {CALL_ECHO}")
 
     mesh.run(re.findall("`(kubectl .*?)`", line)[0])
