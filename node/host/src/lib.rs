@@ -2,6 +2,7 @@
 //!
 //! - [`capture`]: redirects to the agent, and original destinations
 //! - [`half_close`]: keep-alives that preserve the redirect of a half-closed connection
+//! - [`send_queue`]: bytes that wait in a socket for a slow reader
 //! - [`marks`]: packet marks, conntrack zones and TTLs
 //! - [`dns`]: names and virtual IPs of services
 //! - [`hosts_file`]: instance names that resolve without the agent
@@ -35,6 +36,7 @@ mod netlink;
 pub mod netns;
 pub mod packet_socket;
 pub mod parcel;
+pub mod send_queue;
 pub mod service_manager;
 pub mod sock_diag;
 mod stable_hash;

@@ -273,7 +273,13 @@ impl Relay<'_> {
             never = half_close::watch(self.local.socket()) => never,
         };
 
-        if result.is_err() {
+        if let Err(error) = &result {
+            // The peer took the tunnel for idle, because it cannot see the bytes that wait here. The reset would discard them.
+            if error.is_stop_of_peer()
+                && let Some(socket) = self.local.socket()
+            {
+                Box::pin(reset::wait_until_sent(socket)).await;
+            }
             sink.abort();
 
             // Dropping the unfinished stream tells the peer that it was cancelled. A dedicated connection would close
@@ -319,7 +325,7 @@ impl Relay<'_> {
     /// # Errors
     /// [`RelayError::Stopping`] if the node stops without parking the tunnel.
     async fn wait_for_pause(&self, activity: &ActivityTracker) -> Result<&Pausable, RelayError> {
-        let node_stopping = activity.track(self.counts, Some(self.drain_hold));
+        let node_stopping = activity.track(self.counts, Some(self.drain_hold), self.local.socket());
         let Some(pausable) = self.pausable else {
             node_stopping.await;
             return Err(RelayError::Stopping);

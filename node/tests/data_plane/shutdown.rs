@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::backend::{Backend, full, holding_backend, read_head};
-use super::client::{call, expect, get, post, send_bytes};
+use super::client::{call, expect, expect_head, get, post, send_bytes};
 use super::frames;
 use super::frames::{END_HEADERS, END_STREAM, frame};
 use super::http2::{read, request};
@@ -23,8 +23,8 @@ use super::nodes::{
     LONG_TIMEOUTS, SHORT_DRAIN, SHORT_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, wait_for,
 };
 use super::peers::{dial, header, send_stream};
-use super::restarts::{Link, fill};
-use super::tcp::{LONG_GRACE, receive_pattern};
+use super::restarts::{Link, Server, fill};
+use super::tcp::{LONG_GRACE, receive_pattern, send_pattern};
 
 /// Four clients of `orders` whose requests must all succeed. Each returns its number of requests.
 fn callers(listener: SocketAddr, stopped: &Arc<AtomicBool>) -> JoinSet<usize> {
@@ -470,4 +470,76 @@ async fn download_that_waits_for_its_reader_delays_the_drain_of_the_server() {
 #[tokio::test]
 async fn download_that_waits_for_its_reader_delays_the_drain_of_the_client() {
     check_download_to_a_reader_that_pauses(|db, web| [web, db]).await;
+}
+
+/// More than the reader's socket takes, and less than the agent's socket does.
+const BUFFERED_SIZE: usize = 1_000_000;
+
+/// Sends a download, and keeps the connection open, as a database does after a result.
+async fn send_buffered_download(server: &mut TcpStream) {
+    let mut download = Vec::new();
+    send_pattern(&mut download, BUFFERED_SIZE).await;
+    wait_for("room for the download", server.write_all(&download)).await.unwrap();
+}
+
+async fn expect_buffered_download(client: TcpStream) {
+    assert_eq!(wait_for("all bytes", receive_pattern(client.take(BUFFERED_SIZE as u64))).await, BUFFERED_SIZE);
+}
+
+#[tokio::test]
+async fn download_in_the_buffers_delays_the_drain_of_the_client() {
+    let mut link = Link::start("auto").await;
+    let (client, mut server) = link.connect().await;
+    send_buffered_download(&mut server).await;
+
+    let stopping = tokio::spawn(link.web.stop());
+    link.db.wait_for_probes(10).await;
+
+    expect_buffered_download(client).await;
+    assert_eq!(wait_for("the shutdown", stopping).await.unwrap(), Ok(()));
+}
+
+#[tokio::test]
+async fn bytes_in_the_buffers_reach_their_reader_after_the_node_of_the_sender_has_stopped() {
+    let check = async |carrier, is_upload| {
+        let mut link = Link::start(carrier).await;
+        let (client, server) = link.connect().await;
+        let (stopped, other) = if is_upload { (link.web, link.db) } else { (link.db, link.web) };
+        let (mut sender, mut reader) = if is_upload { (client, server) } else { (server, client) };
+
+        send_buffered_download(&mut sender).await;
+        if is_upload {
+            // Otherwise a response is due, and the node waits for that.
+            other.wait_for_probes(4).await;
+            reader.write_all(b"ok").await.unwrap();
+            expect(&mut sender, "ok").await;
+        }
+
+        assert_eq!(wait_for("the shutdown", stopped.stop()).await, Ok(()));
+        expect_buffered_download(reader).await;
+    };
+
+    tokio::join!(check("auto", false), check("tcp", false), check("auto", true));
+}
+
+#[tokio::test]
+async fn download_that_a_stalled_reader_leaves_in_the_buffers_counts_as_cut() {
+    let check = async |is_external| {
+        let mut server = Server::start().await;
+        let mesh = TestMesh::new();
+        let _db = mesh.node("db-1").offers_protocol("orders", server.0.address, "tcp").start();
+        let web = mesh.node("web-1").allow_external().with("[defaults]\ndrain_timeout = \"4s\"\n").start();
+        web.wait_for_endpoints("orders", 1).await;
+
+        let target = if is_external { server.0.address.to_string() } else { "orders.mesh:80".to_owned() };
+        let mut client = send_bytes(web.proxy(), format!("CONNECT {target} HTTP/1.1\r\nhost: {target}\r\n\r\n")).await;
+        expect_head(&mut client, 200).await;
+        client.write_all(b"query").await.unwrap();
+        let mut sender = server.accept().await;
+        send_buffered_download(&mut sender).await;
+
+        assert!(wait_for("the shutdown", web.stop()).await.is_err(), "external: {is_external}");
+    };
+
+    tokio::join!(check(false), check(true));
 }

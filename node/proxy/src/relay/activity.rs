@@ -6,7 +6,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, OutstandingRequest};
+use starling_host::send_queue::has_unsent_bytes;
 use starling_telemetry::ByteCounts;
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use super::Side;
@@ -87,10 +89,10 @@ impl ActivityTracker {
     }
 
     /// While `counts` increase, counts the tunnel as a request of its connection, and takes `drain_hold` to delay the node's
-    /// shutdown. Poll it together with the transfer.
+    /// shutdown. Bytes that wait in `socket`, the local connection, keep the hold. Poll it together with the transfer.
     ///
     /// Returns only when the node stops and the tunnel can be cut, at the [last pause](last_pause).
-    pub(super) async fn track(&self, counts: &ByteCounts, drain_hold: Option<&DrainHold>) {
+    pub(super) async fn track(&self, counts: &ByteCounts, drain_hold: Option<&DrainHold>, socket: Option<&TcpStream>) {
         let mut work = None;
         loop {
             self.wake.notified().await;
@@ -122,10 +124,22 @@ impl ActivityTracker {
             self.active.store(false, Ordering::Relaxed);
             self.has_become_idle.notify_one();
 
-            if work.is_some() && !self.is_waiting() {
+            if work.is_some() && !self.is_waiting() && Box::pin(self.stays_idle_until_sent(socket)).await {
                 work = None;
             }
         }
+    }
+
+    /// Waits until the socket has sent all its bytes. Returns false if the tunnel becomes active first.
+    async fn stays_idle_until_sent(&self, socket: Option<&TcpStream>) -> bool {
+        while socket.is_some_and(has_unsent_bytes) {
+            if tokio::time::timeout(IDLE_INTERVAL, self.wake.notified()).await.is_ok() {
+                // `track` waits for the same notification.
+                self.wake.notify_one();
+                return false;
+            }
+        }
+        true
     }
 
     /// Waits until data has gone into a silence, and [the peer's process has ended](Connection::peer_gone). An idle tunnel

@@ -128,7 +128,7 @@ pub(crate) async fn relay(
     let result = tokio::select! {
         result = sending => result,
         result = receiving => result,
-        () = activity.track(counts, drain_hold) => Ok(()),
+        () = activity.track(counts, drain_hold, None) => Ok(()),
         () = idle_timer.wait_until_idle(idle_timeout) => Ok(()),
     };
 

@@ -10,6 +10,7 @@ use bytes::{Buf, Bytes};
 use futures_util::future::{Either, select};
 use starling_connection::drain::DrainWatch;
 use starling_host::half_close;
+use starling_host::send_queue::has_unsent_bytes;
 use starling_http::Stream;
 use starling_http::stream::MAX_READ_SIZE;
 
@@ -57,7 +58,7 @@ pub(crate) async fn relay(
             Some(Side::Client) => forward_last_bytes(&client, for_server, &server).await,
             None => {}
         },
-        () = parking_due(&ticket, drain, &has_data) => {}
+        () = parking_due(&ticket, drain, &has_data, [&client, &server]) => {}
         never = half_close::watch(client.plain()) => never,
     }
 
@@ -114,15 +115,18 @@ async fn write(to: &Stream, unwritten: &mut Bytes) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until the relay must be parked. Meanwhile, a busy relay delays the shutdown of a node that will not park it.
-async fn parking_due(ticket: &Ticket, mut drain: DrainWatch, has_data: &AtomicBool) {
+/// Waits until the relay must be parked. Meanwhile, a relay that moves bytes, or has some for a slow reader, delays the
+/// shutdown of a node that will not park it.
+async fn parking_due(ticket: &Ticket, mut drain: DrainWatch, has_data: &AtomicBool, streams: [&Stream; 2]) {
     let delaying = async {
         let hold = drain.hold();
         drain.started().await;
         has_data.store(true, Ordering::Relaxed);
 
         loop {
-            let _idle = (!has_data.swap(false, Ordering::Relaxed)).then(|| hold.release());
+            let is_busy = has_data.swap(false, Ordering::Relaxed)
+                || streams.into_iter().filter_map(Stream::plain).any(has_unsent_bytes);
+            let _idle = (!is_busy).then(|| hold.release());
             tokio::time::sleep(IDLE_TIMEOUT).await;
         }
     };

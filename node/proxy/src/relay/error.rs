@@ -2,7 +2,7 @@
 
 use std::io;
 
-use starling_connection::StreamError;
+use starling_connection::{CloseReason, StreamError};
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 
@@ -35,6 +35,14 @@ impl RelayError {
             Self::Hop(error) => error.code(),
             Self::Stopping | Self::NotPaused => ErrorCode::Draining,
         }
+    }
+
+    /// Whether the node at the other end has stopped in an orderly way.
+    pub(super) const fn is_stop_of_peer(&self) -> bool {
+        matches!(
+            self,
+            Self::Hop(StreamError::ConnectionLost(CloseReason::PeerClosed { code: Some(ErrorCode::Draining), .. }))
+        )
     }
 
     /// Whether the local connection is a stream across a link, and has lost its session.
