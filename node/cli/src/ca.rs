@@ -317,7 +317,7 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
     let shown = dir.display().to_string();
     let again = change.signed_again.len();
     let value = json!({ "dir": shown, "trust_domain": domain, "signed_again": again });
-    let next = "after a theft, review `starling get all -o yaml`, and remove the old root and all unknown entries";
+    let next = "after a theft, review `starling get all -o yaml`, remove all unknown entries, and run `starling ca remove root --since TIME`";
     print_result(
         global.output,
         &shown,

@@ -2,7 +2,8 @@
 //!
 //! The thief can write any key and any time into a certificate, and its hosts can report anything. So only the times at
 //! which trusted hosts first saw a certificate count. The agent in use and the other enrollers are trusted, and so is each
-//! host whose key they show to be older than the theft, or to come from another authority.
+//! host whose key they show to be older than the theft, or to come from another authority. A thief with the CA directory can
+//! use any authority and add enrollers, so only the older hosts are trusted then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +28,10 @@ pub(super) struct History {
 pub(super) enum Origin {
     /// It had a certificate before the theft.
     Earlier,
-    /// Another enroller has admitted it with a token, or it has a certificate from a root.
-    OtherAuthority,
+    /// Another enroller has admitted it with a token.
+    OtherEnroller,
+    /// It came with a certificate from a root that does not count as stolen.
+    Root,
     StolenAuthority,
     /// It appeared after the theft, and no trusted host knows how.
     Unknown,
@@ -42,6 +45,8 @@ pub(super) struct Theft<'m> {
     hosts: BTreeSet<NodeId>,
     /// The authorities that the thief could use at some time.
     pub(super) authorities: Vec<&'m Authority>,
+    /// Whether the thief may have the CA directory too.
+    pub(super) has_ca_directory: bool,
 }
 
 /// The result of [`Theft::investigate`].
@@ -71,6 +76,7 @@ struct Sightings {
     stolen: Option<Timestamp>,
     other: Option<Timestamp>,
     admission: Option<Timestamp>,
+    root: Option<Timestamp>,
 }
 
 impl<'m> Theft<'m> {
@@ -83,7 +89,9 @@ impl<'m> Theft<'m> {
         // Hosts record whole seconds, so the second of the theft counts as later.
         let since = Timestamp::from_second(since.as_second()).unwrap_or(since);
         authorities.retain(|authority| !was_removed_before(authority, since));
-        Self { mesh, since, hosts: authorities.iter().filter_map(|authority| authority.node()).collect(), authorities }
+
+        let hosts = authorities.iter().filter_map(|authority| authority.node()).collect();
+        Self { mesh, since, hosts, authorities, has_ca_directory: false }
     }
 
     fn with_hosts(self, hosts: BTreeSet<NodeId>) -> Self {
@@ -145,7 +153,9 @@ impl<'m> Theft<'m> {
         loop {
             let is_vouched_for = |host| {
                 let origin = self.origin(sightings.get(&host).copied().unwrap_or_default());
-                is_enroller(host) || matches!(origin, Origin::Earlier | Origin::OtherAuthority)
+                let is_from_other_authority =
+                    is_enroller(host) || matches!(origin, Origin::OtherEnroller | Origin::Root);
+                origin == Origin::Earlier || (is_from_other_authority && !self.has_ca_directory)
             };
             let next =
                 all.iter().find(|history| !trusted.contains(&history.host) && history.host.is_none_or(is_vouched_for));
@@ -172,17 +182,20 @@ impl<'m> Theft<'m> {
         }
 
         lower(&mut sightings.other);
-        if certificate.admitted || self.is_from_root(certificate) {
+        if self.is_from_root(certificate) {
+            lower(&mut sightings.root);
+            lower(&mut sightings.admission);
+        } else if certificate.admitted {
             lower(&mut sightings.admission);
         }
     }
 
-    fn origin(&self, Sightings { any, stolen, other, admission }: Sightings) -> Origin {
+    fn origin(&self, Sightings { any, stolen, other, admission, root }: Sightings) -> Origin {
         if any.is_some_and(|time| time < self.since) {
             return Origin::Earlier;
         }
         if admission.is_some_and(|admission| stolen.is_none_or(|stolen| admission <= stolen)) {
-            return Origin::OtherAuthority;
+            return if root == admission { Origin::Root } else { Origin::OtherEnroller };
         }
         // An enroller records the certificate that it renews and the new one in the same second.
         if stolen.is_some_and(|stolen| other.is_none_or(|other| stolen <= other)) {
@@ -279,8 +292,9 @@ mod tests {
             (vec![("a", T)], (Origin::StolenAuthority, false)),
             (vec![("a", T + 1), ("b", T + 1)], (Origin::StolenAuthority, false)),
             (vec![("a", T + 1), ("b!", T + 2)], (Origin::StolenAuthority, false)),
-            (vec![("b!", T + 1), ("a", T + 2)], (Origin::OtherAuthority, false)),
-            (vec![("root", T + 1), ("a", T + 2)], (Origin::OtherAuthority, false)),
+            (vec![("b!", T + 1), ("a", T + 2)], (Origin::OtherEnroller, false)),
+            (vec![("root", T + 1), ("a", T + 2)], (Origin::Root, false)),
+            (vec![("root", T + 1), ("b", T + 1)], (Origin::Root, false)),
             (vec![("b", T + 1), ("a", T + 2)], (Origin::Unknown, false)),
             (vec![("b", T + 1)], (Origin::Unknown, false)),
         ] {
@@ -299,6 +313,21 @@ mod tests {
         histories.extend([A, 7, 8, 9].map(|host| history(Some(host), &lies)));
 
         assert_eq!(verdict(&histories), (Origin::StolenAuthority, false));
+    }
+
+    #[test]
+    fn later_hosts_and_enrollers_cannot_pass_for_older_ones_if_the_thief_has_the_ca_directory() {
+        let honest = [seen(7, "root", 0), seen(9, "root", T + 1), seen(8, "b!", T + 1), seen(B, "root", T + 1)];
+        let lies = [seen(9, "root", 0), seen(8, "b", 0), seen(B, "root", 0)];
+        let mut histories = vec![history(None, &honest)];
+        histories.extend([B, 8, 9].map(|host| history(Some(host), &lies)));
+
+        let mesh = mesh();
+        let theft = Theft::of_hosts(&mesh, [id(A)].into(), Timestamp::from_second(T).unwrap());
+        let findings = Theft { has_ca_directory: true, ..theft }.investigate(&histories);
+
+        let origins = [B, 8, 9].map(|key| findings.keys[&id(key)].origin);
+        assert_eq!(origins, [Origin::Root, Origin::OtherEnroller, Origin::Root]);
     }
 
     #[test]
@@ -324,6 +353,6 @@ mod tests {
     #[test]
     fn authority_with_the_name_of_the_stolen_one_is_told_apart() {
         let of_successor = SeenCertificateReport { authority: Some(Hash::of(b"new")), ..seen(9, "a!", T + 1) };
-        assert_eq!(verdict(&[history(None, &[of_successor])]), (Origin::OtherAuthority, true));
+        assert_eq!(verdict(&[history(None, &[of_successor])]), (Origin::OtherEnroller, true));
     }
 }

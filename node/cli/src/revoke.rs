@@ -1,5 +1,6 @@
 //! `starling revoke` and `starling unrevoke`.
 
+mod ca_directory;
 mod report;
 mod steps;
 mod theft;

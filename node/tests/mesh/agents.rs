@@ -130,7 +130,10 @@ pub(super) fn enroller(mesh: &Mesh) -> Node {
     let config = mesh.loopback_node("seed").unwrap();
     let node = mesh.add(&config).unwrap();
     let mut command = node.command(&["ca", "enroller", "--name", "seed", "--service", "*/*", "--dir"]);
-    exits_with(0, command.arg(mesh.ca()).arg("--out").arg(config.identity()));
+    let output = exits_with(0, command.arg(mesh.ca()).arg("--out").arg(config.identity()));
+
+    let recovery_key = output.split_whitespace().find(|word| word.starts_with("starling-recovery-"));
+    fs::write(mesh.path("recovery.key"), recovery_key.unwrap_or_default()).unwrap();
     node
 }
 

@@ -50,6 +50,13 @@ impl Owner {
         self.run(&format!("{line} --dir ca --documents export --out signed --admin nowhere"))
     }
 
+    /// Recovers the CA directory as `dir`, with the agent of `host`.
+    #[track_caller]
+    pub(super) fn recover(&self, dir: &str, host: &str) {
+        let key = fs::File::open(self.mesh.path("recovery.key")).unwrap();
+        exits_with(0, self.command(&format!("ca init --recover --dir {dir} --admin {host}/admin.sock")).stdin(key));
+    }
+
     /// Copies the files of a directory.
     pub(super) fn copy(&self, from: &str, to: &str) {
         let to = self.mesh.path(to);

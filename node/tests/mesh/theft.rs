@@ -105,7 +105,7 @@ impl Site {
 
     #[track_caller]
     fn respond(&self, code: i32, options: &str) -> String {
-        self.owner.exits_with(code, &format!("revoke seed --since {} -o json {options}", self.since))
+        self.owner.exits_with(code, &format!("revoke seed --since {} -o json --without-ca {options}", self.since))
     }
 }
 
@@ -139,6 +139,55 @@ fn keys_from_a_stolen_enroller_end_even_if_they_have_only_renewed_elsewhere() {
     assert_eq!(site.old.node.state_of("member").as_deref(), Some("down"));
     site.renew("new").unwrap();
     assert_eq!(site.old.node.json(&["identity", "--renew"])["issuer"], "b");
+}
+
+#[test]
+fn theft_of_the_first_host_fails_until_its_ca_directory_is_recovered() {
+    let mut site = Site::new();
+    site.owner.copy("ca", "stolen");
+    site.stop_seed();
+    let since = site.since;
+    let respond = |code, dir: &str| {
+        site.owner.exits_with(code, &format!("revoke seed --since {since} -o json --dir {dir} --admin b/admin.sock"))
+    };
+    let recover = "starling ca init --recover --dir CA-2";
+    let remove = format!("starling ca remove root --since {since} --dir CA-2");
+
+    let token = site.owner.run("token create --name guest --dir stolen --admin b/admin.sock");
+    site.owner.run(&format!("join {} --dir guest/identity", token.lines().next().unwrap()));
+    site.owner.run("ca issue --name intruder --service */* --dir stolen --out intruder/identity");
+    let _intruder = site.start("intruder");
+
+    let output = respond(1, "ca");
+    assert_eq!(names(&output, "root"), ["intruder"]);
+    assert_eq!(names(&output, "joined"), ["guest"]);
+    assert_eq!(names(&output, "recovery"), [recover, &remove]);
+    assert!(output.contains("--without-ca"), "{output}");
+
+    let epoch_of_the_thief = epoch(&site.old);
+    site.owner.recover("ca-2", "b");
+    assert!(epoch(&site.old) > epoch_of_the_thief);
+    assert_eq!(names(&respond(1, "ca-2"), "recovery"), [&*remove]);
+
+    // This removal keeps the certificate of the intruder.
+    site.owner.run("ca remove root --dir ca-2 --admin b/admin.sock");
+    assert_eq!(names(&respond(1, "ca-2"), "recovery"), [&*remove]);
+
+    site.owner.run(&format!("ca remove root --since {since} --dir ca-2 --admin b/admin.sock"));
+    wait_until(DEADLINE, "the intruder is shut out", || site.b.node.state_of("intruder").as_deref() != Some("alive"));
+    assert!(names(&respond(0, "ca-2"), "recovery").is_empty());
+    assert_eq!(site.b.node.state_of("old").as_deref(), Some("alive"));
+}
+
+#[test]
+fn theft_of_another_enroller_lists_later_root_certificates_and_needs_no_recovery() {
+    let site = Site::new();
+    let _issued = site.start("issued");
+    wait_until(DEADLINE, "all are members", || site.owner.seed.node.alive_members() == 4);
+
+    let output = site.owner.run(&format!("revoke b --since {} --dir ca -o json", site.since));
+    assert_eq!(names(&output, "root"), ["issued"]);
+    assert!(names(&output, "recovery").is_empty());
 }
 
 #[test]
@@ -179,7 +228,7 @@ fn running_host_replaces_its_later_certificate_and_a_stopped_one_is_refused() {
     let owner = Owner::new();
     let mut hosts = ["b", "running", "stopped"].map(|name| owner.add_host(name));
     wait_until(DEADLINE, "b knows all", || hosts[0].node.alive_members() == 4);
-    let command = format!("revoke seed --since {} -o json {AT_B}", now());
+    let command = format!("revoke seed --since {} -o json --without-ca {AT_B}", now());
     for host in &hosts {
         let fingerprint = || hosts[0].node.json(&["members", &host.node.name])[0]["certificate"]["sha256"].clone();
         let before = fingerprint();

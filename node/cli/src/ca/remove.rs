@@ -18,7 +18,7 @@ use crate::args::Global;
 use crate::documents::sign::show_recovery_key;
 use crate::failure::Failure;
 use crate::kept_certificates::{self, is_active, is_kept};
-use crate::key_origins::{Findings, Origin, Theft, was_removed_before};
+use crate::key_origins::{Findings, History, Origin, Theft, was_removed_before};
 use crate::output;
 use crate::seen_certificates::SeenCertificates;
 
@@ -66,8 +66,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         agent_trust::check(global, &targets, &store, *force || owner.out.is_given()).await?;
     }
 
-    let findings =
-        since.map(|since| Theft::of_authorities(mesh, authorities.clone(), since).investigate(&seen.histories));
+    let findings = since.map(|since| investigate(mesh, &authorities, since, &seen.histories));
     let trusted = findings.as_ref().map_or_else(|| seen.all(), |findings| findings.trusted_certificates.clone());
     let change = kept_certificates::remove(dir, &present, store.clone(), &authorities, &trusted, since.is_some())?;
     let published = owner.publish_change(global, &change).await?;
@@ -113,6 +112,24 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
     let value = json!({ "removed": name, "valid": valid, "refused": refused, "renewed_elsewhere": renewed });
     published.report(global, name, "removed", value, rows)
+}
+
+fn investigate<'h>(
+    mesh: &MeshSpec,
+    authorities: &[&Authority],
+    since: Timestamp,
+    histories: &'h [History],
+) -> Findings<'h> {
+    let mut theft = Theft::of_authorities(mesh, authorities.to_vec(), since);
+    theft.has_ca_directory = authorities.iter().any(|authority| authority.enroller.is_none());
+    let findings = theft.investigate(histories);
+    if findings.reaches_back || !theft.has_ca_directory {
+        return findings;
+    }
+
+    // An agent that is younger than the theft vouches for no host, and the enrollers are better witnesses than all hosts.
+    theft.has_ca_directory = false;
+    theft.investigate(histories)
 }
 
 /// The authorities that a name stands for. A host may have been set up again under its name, after the removal of its

@@ -8,6 +8,7 @@ use starling_admin::TokenReport;
 use starling_documents::Store;
 use starling_proto::{NodeId, joined, node_list};
 
+use super::ca_directory;
 use super::steps::{self, Keys, Row};
 use super::verdict::Verdict;
 use crate::args::Global;
@@ -18,6 +19,8 @@ pub(super) struct Report {
     pub(super) rows: Vec<Row>,
     /// The reasons why the command has to be repeated.
     pub(super) problems: Vec<String>,
+    /// Whether a stolen CA directory may still control the mesh.
+    pub(super) needs_recovery: bool,
 }
 
 impl Report {
@@ -35,6 +38,7 @@ impl Report {
             value: json!({ "revoked": node, "keys": ids, "since": since, "tokens": tokens }),
             rows: vec![("revoked", node.to_owned()), ("keys", ids.join(", ")), steps::tokens_row(&tokens)],
             problems: Vec::new(),
+            needs_recovery: false,
         };
 
         let earlier = store.revocations();
@@ -47,8 +51,17 @@ impl Report {
             &same_token,
             "it has joined with that token since, and stays; revoke it if you do not know it",
         );
+        let advice = "since, and stays; revoke it if you do not know it";
+        report.add("root", &verdict.from_root, &format!("it has appeared with a certificate from the root {advice}"));
+        report.add("joined", &verdict.from_token, &format!("it has joined at another enroller {advice}"));
         report.add("successors", &verdict.successors, "it has joined after the revocation, and stays");
         report.rows.extend(steps::link_rows(store, &revoked));
+
+        let commands =
+            if verdict.had_ca_directory { ca_directory::remaining_commands(store, since) } else { Vec::new() };
+        report.rows.extend(commands.iter().map(|command| ("recovery", format!("`{command}`"))));
+        report.needs_recovery = !commands.is_empty();
+        report.value["recovery"] = json!(commands);
         report
     }
 

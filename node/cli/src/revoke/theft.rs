@@ -4,6 +4,8 @@
 //! 2. Let the other hosts renew the certificates that it has issued since the theft, and then end those certificates.
 //! 3. Look for further keys: until an enroller had the removal, it still renewed the thief's certificates.
 //! 4. Replace the group key. That comes last, because a member gives it to every host that it accepts.
+//!
+//! If the host may have had the CA directory, the command fails until the owner has recovered that.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -43,14 +45,17 @@ pub(super) struct TheftArguments {
     dry_run: bool,
     /// With --since, also revoke the keys of unknown origin
     #[arg(long, requires = "since")]
-    include_unknown: bool,
+    pub(super) include_unknown: bool,
+    /// With --since, state that the mesh's first host had no CA directory at that time
+    #[arg(long, requires = "since")]
+    pub(super) without_ca: bool,
 }
 
 struct Response<'r> {
     global: &'r Global,
     request: &'r Request,
     since: Timestamp,
-    include_unknown: bool,
+    options: &'r TheftArguments,
 }
 
 /// One look at the mesh.
@@ -73,7 +78,7 @@ pub(super) async fn respond(
         return Err(Failure::new(Exit::Usage, format!("--since {since} is in the future"), "check its time zone"));
     }
 
-    let response = Response { global, request, since, include_unknown: options.include_unknown };
+    let response = Response { global, request, since, options };
     let token_uses = request.token_uses(global).await;
     let (signing, mut situation) = response.look().await?;
     response.check_agent(&situation).await?;
@@ -119,6 +124,14 @@ pub(super) async fn respond(
     published.report(global, node, "revoked", report.value, report.rows)?;
 
     rotation?;
+    if report.needs_recovery {
+        report.problems.push(format!(
+            "{node} is the mesh's first host, where `starling init` leaves the CA directory, so the thief may still control the mesh"
+        ));
+        let hint = "run the commands in the rows `recovery`, and repeat this one with the new directory; if the host had no CA \
+                    directory at that time, add --without-ca";
+        return Err(Failure::new(Exit::Failed, report.problems.join("; "), hint));
+    }
     if report.problems.is_empty() {
         return Ok(());
     }
@@ -128,7 +141,7 @@ pub(super) async fn respond(
 impl Response<'_> {
     async fn look(&self) -> Result<(Signing, Situation), Failure> {
         let (signing, seen) = self.request.open(self.global).await?;
-        let verdict = Verdict::new(self.request, self.since, self.include_unknown, &seen.histories, &signing.store)?;
+        let verdict = Verdict::new(self.request, self.since, self.options, &seen.histories, &signing.store)?;
         let situation =
             Situation { verdict, histories: seen.histories, store: signing.store.clone(), dir: signing.dir.clone() };
         Ok((signing, situation))
@@ -223,7 +236,8 @@ impl Response<'_> {
 
     /// Fails with the remaining commands if this one cannot do it.
     async fn replace_group_key(&self, published: &Published, situation: &Situation) -> Result<(), Failure> {
-        let command = format!("starling revoke {} --since {} --dir CA", self.request.node, self.since);
+        let without_ca = if self.options.without_ca { " --without-ca" } else { "" };
+        let command = format!("starling revoke {} --since {} --dir CA{without_ca}", self.request.node, self.since);
         if let Published::File(file) = published {
             let hint =
                 format!("on a trusted host:    starling apply -f {}\nthen, with an agent:  {command}", file.display());

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use starling_admin::SeenCertificateReport;
 use starling_documents::{Authority, Document, MAX_NAMES, MeshSpec, REVOCATION_KIND, Revocation, Store};
-use starling_proto::{NodeId, node_list};
+use starling_proto::{NodeId, POD_SUFFIX, node_list};
 
+use super::ca_directory;
 use super::steps::{Keys, Request};
+use super::theft::TheftArguments;
 use crate::failure::{Exit, Failure};
 use crate::kept_certificates::is_kept;
 use crate::key_origins::{Findings, History, Key, Origin, Theft};
@@ -28,6 +30,12 @@ pub(super) struct Verdict {
     /// Whether further such keys have renewed elsewhere.
     pub(super) has_excess: bool,
     pub(super) unknown: Keys,
+    /// Whether the host may have had the CA directory.
+    pub(super) had_ca_directory: bool,
+    /// The keys that have appeared with a certificate from a root since the theft.
+    pub(super) from_root: Keys,
+    /// If the host had the CA directory, the hosts that other enrollers have admitted since. The thief can sign tokens.
+    pub(super) from_token: Keys,
     /// The current certificates of hosts that stay members, if the stolen enroller has issued them after the theft.
     pub(super) later: Vec<SeenCertificateReport>,
     /// The certificates that stay valid.
@@ -40,27 +48,47 @@ impl Verdict {
     pub(super) fn new(
         request: &Request,
         since: Timestamp,
-        include_unknown: bool,
+        options: &TheftArguments,
         histories: &[History],
         store: &Store,
     ) -> Result<Self, Failure> {
         let mesh = &store.mesh().ok_or_else(|| Failure::failed("the mesh has no Mesh document"))?.spec;
         let (stolen, successors) = keys_of_host(request, since, histories, store, mesh)?;
-        let theft = Theft::of_hosts(mesh, stolen.keys().copied().collect(), since);
+        let had_ca_directory = !options.without_ca && ca_directory::is_first_host(mesh, &stolen);
+        let mut theft = Theft::of_hosts(mesh, stolen.keys().copied().collect(), since);
+        theft.has_ca_directory = had_ca_directory;
         let findings = theft.investigate(histories);
 
         let mut verdict = Self {
             stolen,
             successors,
+            had_ca_directory,
             authorities: theft.authorities.iter().copied().cloned().collect(),
             trusted: findings.trusted_certificates.iter().copied().cloned().collect(),
             reaches_back: findings.reaches_back,
             ..Self::default()
         };
         if verdict.is_of_enroller() {
-            verdict.add_admitted(&theft, &findings, store, include_unknown);
+            verdict.add_admitted(&theft, &findings, store, options.include_unknown);
         }
+        verdict.add_other_new_keys(&findings, store);
         Ok(verdict)
+    }
+
+    fn add_other_new_keys(&mut self, findings: &Findings<'_>, store: &Store) {
+        let revoked = store.revocations();
+        let valid_keys = |origin| -> Keys {
+            let certificates = findings.keys_from(origin).map(|key| key.current);
+            let valid = certificates.filter(|current| !revoked.has_key(current.id));
+            valid.map(|current| (current.id, current.name.clone())).collect()
+        };
+
+        self.from_root = valid_keys(Origin::Root);
+        if self.had_ca_directory {
+            self.from_token = valid_keys(Origin::OtherEnroller);
+            // No join token admits a pod.
+            self.from_token.retain(|_, name| !name.ends_with(POD_SUFFIX));
+        }
     }
 
     fn add_admitted(&mut self, theft: &Theft<'_>, findings: &Findings<'_>, store: &Store, include_unknown: bool) {
