@@ -61,6 +61,7 @@ mod sessions;
 mod shared_connections;
 mod shutdown;
 mod source_address;
+mod start_gate;
 mod state_files;
 mod strict_health;
 mod takeover;

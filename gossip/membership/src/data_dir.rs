@@ -11,7 +11,7 @@
 //! | `documents` | signed documents, one a line | replaced and synced before a change is in effect |
 //! | `documents.spare` | a second copy | replaced after `documents` |
 //! | `awaiting-documents` | nothing; a new node has not received the documents yet | removed when they are in effect |
-//! | `received-documents` | fingerprint of the mesh whose documents have arrived | replaced when a member confirms them after a start |
+//! | `received-documents` | fingerprint of the mesh whose documents have arrived | replaced once in each run that has them |
 //! | `certificates` | certificates of members, and when they were seen first | replaced after each new one |
 //! | `trials` | when changes on trial arrived, and which are over | replaced and synced before a trial is in effect |
 //! | `tokens` | join tokens that were used here, if the node is an enroller | replaced and synced before a certificate is issued |

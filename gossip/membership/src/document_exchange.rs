@@ -4,27 +4,31 @@
 //! and names those that the responder wants. The `Mesh` document names the authorities and enrollers of the mesh.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use rand::seq::IndexedRandom;
 use starling_connection::ConnectError;
 use starling_documents::{Document, Hash, Page, Revocation, Store};
 use starling_gossip::Input;
 use starling_host::task::spawn;
 use starling_identity::Refusal;
 use starling_proto::mesh::v1::{
-    self, DocumentExchange, control_request, control_response, enroll_request, enroll_response,
+    self, DocumentExchange, MissingDocuments, control_request, control_response, enroll_request, enroll_response,
 };
 use starling_proto::{ErrorCode, release};
 
 use crate::command::Command;
 use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError};
-use crate::documents::Documents;
+use crate::documents::{DocumentStatus, Documents};
 use crate::shared::Shared;
 
 /// Maximum number of pages received in one exchange. The next exchange continues.
 const MAX_PAGES: usize = 64;
 /// Maximum number of `Mesh` documents in a request: one for each term, and the current one.
 const MAX_MESH_DOCUMENTS: usize = 64;
+/// Interval at which a node without the mesh's documents requests them from a member.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Gets the documents of a member that are missing here, and sends it those that it lacks.
 pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Result<(), RequestError> {
@@ -32,10 +36,12 @@ pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Resul
     let mut received = Vec::new();
     let mut verified = Vec::new();
     let mut wanted = bytes::Bytes::new();
+    let mut missing = MissingDocuments::None;
     for _ in 0..MAX_PAGES {
         let request = DocumentExchange { held: store.held(&verified), ..DocumentExchange::default() };
         let hash = verified.is_empty().then(|| store.hash());
         let response = request_documents(shared, at, request, hash).await?;
+        missing = response.missing();
         wanted = response.wanted;
 
         // A peer that sends invalid documents, or the same ones again, gets no further request.
@@ -52,7 +58,7 @@ pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Resul
     if !received.is_empty() {
         shared.documents.merge(received).await;
     }
-    shared.documents.confirm();
+    shared.documents.on_exchange(missing);
 
     let Page { documents, more } = shared.documents.load().wanted(&wanted);
     // Send all documents or none: a partial set could revoke rights without the documents that replace them. The peer
@@ -82,7 +88,7 @@ pub(crate) async fn exchange_across_partition(shared: &Shared, at: SocketAddr) -
 /// This lets the node serve requests soon, even where UDP is blocked and no gossip packet carries the hash of the
 /// documents.
 pub(crate) fn confirm_documents(shared: &Arc<Shared>, at: SocketAddr) {
-    if shared.documents.is_confirmed() {
+    if shared.documents.status() == DocumentStatus::Confirmed {
         return;
     }
 
@@ -92,6 +98,26 @@ pub(crate) fn confirm_documents(shared: &Arc<Shared>, at: SocketAddr) {
             tracing::debug!(%at, %error, "signed documents not confirmed");
         }
     });
+}
+
+/// Exchanges documents with random members until this node has those of the mesh.
+///
+/// A node that others have joined makes no exchange of its own, and where UDP is blocked, no gossip packet prompts one.
+pub(crate) async fn request_until_complete(shared: Weak<Shared>) {
+    loop {
+        tokio::time::sleep(REQUEST_INTERVAL).await;
+        let Some(shared) = shared.upgrade() else { return };
+        if shared.documents.status().is_complete() {
+            return;
+        }
+
+        let member = shared.member_index.load().alive.choose(&mut rand::rng()).copied();
+        if let Some((_, at)) = member
+            && let Err(error) = exchange_documents(&shared, at).await
+        {
+            tracing::debug!(%at, %error, "signed documents not received");
+        }
+    }
 }
 
 /// Sends one request. `hash` is the hash of the documents that it lists as held. The engine is told if the member has the
@@ -107,6 +133,7 @@ async fn request_documents(
 
     let has_same = response.documents.is_empty() && response.wanted.is_empty() && !response.more;
     if has_same
+        && response.missing() == MissingDocuments::None
         && let Some(hash) = hash
         && let Some(node) = shared.peers.member_id(&peer)
     {
@@ -121,7 +148,9 @@ pub(crate) async fn documents_response(documents: &Documents, exchange: Document
     if !exchange.documents.is_empty() {
         documents.merge(exchange.documents).await;
     }
-    documents.load().respond(&exchange.held)
+
+    let missing = documents.status().missing().into();
+    DocumentExchange { missing, ..documents.load().respond(&exchange.held) }
 }
 
 /// Exchanges the `Mesh` document after a dial has failed because of a certificate.

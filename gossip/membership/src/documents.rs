@@ -2,6 +2,8 @@
 //!
 //! A version of a document is lost if its signer replaced it with another version without knowing it.
 
+mod status;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +12,11 @@ use parking_lot::Mutex;
 use starling_documents::{Document, DocumentError, DocumentName, Hash, PublicKey, Store};
 use starling_host::task::spawn;
 use starling_identity::{Identity, IdentityStore, Trust};
-use starling_proto::mesh::v1::SignedDocument;
+use starling_proto::mesh::v1::{MissingDocuments, SignedDocument};
 use starling_proto::{NodeId, clock};
 use tokio::sync::{mpsc, oneshot, watch};
 
+pub use self::status::DocumentStatus;
 use crate::command::{Command, Commands};
 use crate::config::MembershipConfig;
 use crate::counters::{Counters, increment};
@@ -32,7 +35,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_mins(10);
 pub struct Documents {
     current: watch::Receiver<Arc<Store>>,
     changes: mpsc::Sender<Change>,
-    confirmed: watch::Sender<bool>,
+    status: watch::Sender<DocumentStatus>,
     trials: Arc<Trials>,
     lost: Arc<Mutex<Vec<LostVersion>>>,
 }
@@ -66,20 +69,37 @@ impl Documents {
         self.current.clone()
     }
 
-    /// A member has confirmed that the documents are current.
-    pub(crate) fn confirm(&self) {
-        self.confirmed.send_if_modified(|confirmed| !std::mem::replace(confirmed, true));
+    /// How far this node can rely on its documents.
+    #[must_use]
+    pub fn status(&self) -> DocumentStatus {
+        *self.status.borrow()
     }
 
-    /// Whether a member has confirmed that the documents are current.
-    pub(crate) fn is_confirmed(&self) -> bool {
-        *self.confirmed.borrow()
+    /// Takes the documents for complete and current.
+    pub fn confirm(&self) {
+        self.update_status(|_| DocumentStatus::Confirmed);
+    }
+
+    /// Records that all documents of a member have arrived.
+    pub(crate) fn on_exchange(&self, of_member: MissingDocuments) {
+        self.update_status(|status| status.after_exchange(of_member));
+    }
+
+    pub(crate) fn update_status(&self, update: impl FnOnce(DocumentStatus) -> DocumentStatus) {
+        self.status.send_if_modified(|status| {
+            let before = *status;
+            *status = update(before);
+            if *status != before {
+                tracing::debug!(?before, after = ?*status, "the status of the documents has changed");
+            }
+            *status != before
+        });
     }
 
     /// Waits until a member has confirmed that the documents are current, or has sent newer ones.
     pub async fn confirmed(&self) {
         // An error is impossible: `self` holds the sender.
-        let _ = self.confirmed.subscribe().wait_for(|confirmed| *confirmed).await;
+        let _ = self.status.subscribe().wait_for(|status| *status == DocumentStatus::Confirmed).await;
     }
 
     /// Verifies documents and adds them in one step. They are on disk and in effect when this returns.
@@ -105,9 +125,11 @@ impl Documents {
         let trials = Arc::new(Trials::open(&config.data_dir));
         let lost = Arc::<Mutex<Vec<LostVersion>>>::default();
 
-        let keeper = Keeper { store, path, identity, counters, commands, published, lost: Arc::clone(&lost) };
+        let (status, statuses) = watch::channel(DocumentStatus::Stored);
+
+        let keeper = Keeper { store, path, identity, counters, commands, published, statuses, lost: Arc::clone(&lost) };
         spawn(keeper.run(queue));
-        Self { current, changes, confirmed: watch::Sender::new(false), trials, lost }
+        Self { current, changes, status, trials, lost }
     }
 
     /// Whether the `Mesh` document names this node as an enroller.
@@ -155,16 +177,27 @@ struct Keeper {
     counters: Arc<Counters>,
     commands: Commands,
     published: watch::Sender<Arc<Store>>,
+    statuses: watch::Receiver<DocumentStatus>,
     lost: Arc<Mutex<Vec<LostVersion>>>,
 }
 
 impl Keeper {
     async fn run(mut self, mut queue: mpsc::Receiver<Change>) {
         let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
+        let mut statuses = self.statuses.clone();
+        let mut is_complete = statuses.borrow_and_update().is_complete();
         self.announce(false).await;
         loop {
             let change = tokio::select! {
                 change = queue.recv() => change,
+                Ok(()) = statuses.changed() => {
+                    let was_complete = is_complete;
+                    is_complete = statuses.borrow_and_update().is_complete();
+                    if is_complete != was_complete {
+                        self.announce(false).await;
+                    }
+                    continue;
+                }
                 // An empty merge drops the expired revocations.
                 _ = expiry.tick() => Some(Change { documents: Vec::new(), done: oneshot::channel().0 }),
             };
@@ -214,7 +247,9 @@ impl Keeper {
 
     /// Tells the engine, which informs other members. `changes_trust`: it also checks their certificates again.
     async fn announce(&self, changes_trust: bool) {
-        let hash = self.store.hash();
+        // An equal hash confirms the documents of both nodes, so a node that may lack some announces one that matches none.
+        let is_complete = self.statuses.borrow().is_complete();
+        let hash = if is_complete { self.store.hash() } else { rand::random_range(1..=u64::MAX) };
         let owners = owners(&self.store);
         self.commands.send(Command::DocumentsChanged { hash, owners, changes_trust }).await.ok();
     }

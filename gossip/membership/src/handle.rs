@@ -29,8 +29,10 @@ use crate::control_pool::{ControlPool, DialEvent};
 use crate::control_server::ControlServer;
 use crate::counters::{Counters, Counts, Heartbeat, increment};
 use crate::data_dir::{DataDir, StoredState, TOKENS, is_unwritable};
-use crate::document_exchange::{exchange_across_partition, exchange_documents, on_refused_authority};
-use crate::documents::{self, Documents};
+use crate::document_exchange::{
+    exchange_across_partition, exchange_documents, on_refused_authority, request_until_complete,
+};
+use crate::documents::{self, DocumentStatus, Documents};
 use crate::driver::Driver;
 use crate::enrollment::{TokenExchange, TokenUses};
 use crate::events::{Diagnostic, EventLog};
@@ -71,6 +73,15 @@ impl Membership {
     /// Joins the mesh after [`Self::succeed`].
     pub fn begin_gossip(&self) {
         self.shared().may_gossip.cancel();
+    }
+
+    /// Declares that the stored documents are not those of the mesh, and requests these from members until they have arrived.
+    pub fn request_documents(&self, status: DocumentStatus) {
+        let shared = &self.inner.shared;
+        shared.documents.update_status(|_| status);
+
+        let requests = request_until_complete(Arc::downgrade(shared));
+        spawn(shared.commands.stop.clone().run_until_cancelled_owned(requests));
     }
 
     async fn start_at(config: MembershipConfig, min_generation: u64) -> Result<Self, MembershipError> {

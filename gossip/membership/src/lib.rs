@@ -66,7 +66,7 @@ pub use connectivity::{
 pub use control_server::{ChallengeReceiver, HomeReader};
 pub use counters::{Counts, Heartbeat};
 pub use data_dir::{DataDirError, has_run, hosts_backup, is_locked, known_addresses, restore_backup};
-pub use documents::{Documents, DocumentsMerged, LostVersion};
+pub use documents::{DocumentStatus, Documents, DocumentsMerged, LostVersion};
 pub use enrollment::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, PodRules, PodRulesSource, Regrant, RenewRequest,
     renew_own_certificate, stored_seeds,

@@ -495,7 +495,10 @@ impl Source for AdminApi {
         }
 
         match merged.refused.into_iter().next() {
-            None => Ok(reports::documents(&self.state, part)),
+            None => {
+                crate::start_gate::on_applied(&self.state, &parsed).await;
+                Ok(reports::documents(&self.state, part))
+            }
             Some((name, error)) => {
                 let document = name.map_or_else(|| "a document".to_owned(), |name| name.to_string());
                 Err(RefusedDocument { document, reason: error.to_string() })

@@ -188,6 +188,7 @@ impl Node {
             Box::pin(Membership::start(membership)).await
         };
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
+        let start = start_gate::Start::begin(&config, &identity.load(), &membership);
         // Open the recorder only after the membership has locked the data directory.
         let recorder = Recorder::open(&config, &telemetry, history_clock).await;
 
@@ -286,7 +287,7 @@ impl Node {
         let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns };
         let reloader = Arc::new(Reloader::new(&workloads, &identity, listeners, registrations, cluster_keys));
         spawn(released.clone().run_until_cancelled_owned(Arc::clone(&reloader).keep_registrations_saved()));
-        start_gate::open_when_current(&state, workloads.registry().clone(), policies);
+        start.open_when_current(&state, workloads.registry().clone(), policies);
         if let Some(containers) = containers {
             spawn(stop.clone().run_until_cancelled_owned(containers.run(workloads.clone(), control.task())));
         }

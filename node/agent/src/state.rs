@@ -20,6 +20,7 @@ use starling_host::state_file::DamagedFiles;
 use starling_link::Gateway;
 use starling_membership::{Counts, Membership, Status, median_offset};
 use starling_proto::{MemberIdentity, Seed, ServiceName, clock};
+use starling_proxy::inbound::StartGate;
 use starling_proxy::{Discovery, ProxyState};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -340,7 +341,7 @@ impl State {
         self.check_ready()?;
 
         if self.proxy.inbound.start_gate.is_locked() {
-            return Err("no member has sent the mesh's policies yet: is one of mesh.seeds reachable?".to_owned());
+            return Err(StartGate::LOCK_REASON.to_owned());
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use serde_json::json;
 use starling_admin::StatusReport;
 use starling_config::default::{CA_DIR, IDENTITY_DIR};
 use starling_identity::ca::{self, EnrollerRequest};
-use starling_identity::{Identity, JoinToken, TokenRequest};
+use starling_identity::{Identity, JoinToken, Participation, TokenRequest};
 use starling_proto::{ServicePattern, TrustDomain, clock, joined};
 
 use crate::args::{Global, duration, path};
@@ -92,6 +92,11 @@ fn create_mesh(arguments: &Arguments, name: &str) -> Result<(), Failure> {
     };
     let (_, change) = ca::enroller(&request, Vec::new())?;
     show_recovery_key(change.recovery_key.as_ref());
+
+    // Otherwise, a host that already lists seeds would wait for their documents.
+    if let Some(fingerprint) = change.store.first_fingerprint() {
+        Participation::Founder(fingerprint).write(&request.out).map_err(Failure::failed)?;
+    }
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 
 from .agents import PowerCut, Reboot
 from .databases import Relocation, RestoreElsewhere, StartCopy
-from .files import DATA_DIRECTORY, Restore
 from .model import HomeState
 from .releases import MissDeployment
 
@@ -50,14 +49,8 @@ def old_host_is_cut_off(violation):
     return is_cut_off and is_write_to_own_host(violation) and violation.call.server == period.models[0].database_host
 
 
-def host_starts_with_old_documents(violation):
-    restored = {operation.host for operation in violation.period.operations if isinstance(operation, Restore) and operation.directory == DATA_DIRECTORY}
-    return violation.invariant == "withheld" and violation.call.host in restored
-
-
 # By their headings in docs/limits.md.
 KNOWN_PROBLEMS = {
-    "Starting with outdated documents": host_starts_with_old_documents,
     "A second database on the caller's host": sibling_calls_copy_outside_first_seen_home,
     "The moment before a container is captured": copy_is_not_captured_yet,
     "An old host that is cut off": old_host_is_cut_off,

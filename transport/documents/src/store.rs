@@ -438,7 +438,8 @@ impl Store {
         let theirs = read_prefixes(held);
         let own: BTreeSet<Prefix> = self.documents().map(|document| document.hash().prefix()).collect();
         let Page { documents, more } = page(self.documents(), |prefix| !theirs.contains(prefix));
-        DocumentExchange { held: Bytes::new(), documents, wanted: write_prefixes(theirs.difference(&own)), more }
+        let wanted = write_prefixes(theirs.difference(&own));
+        DocumentExchange { documents, wanted, more, ..DocumentExchange::default() }
     }
 
     /// The documents that a peer wants, as far as they fit.

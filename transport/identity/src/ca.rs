@@ -65,6 +65,8 @@ pub mod name {
     pub const TOKEN_ID: &str = "token.id";
     /// The machine's host name when it joined. It differs on a copy of the machine.
     pub const HOST_NAME: &str = "host.name";
+    /// The [`Participation`](crate::Participation) of the node.
+    pub const PARTICIPATION: &str = "participation";
     /// Private key of an enroller's own authority.
     pub const ENROLLER_KEY: &str = "enroller.key";
     /// Certificate of [`ENROLLER_KEY`].

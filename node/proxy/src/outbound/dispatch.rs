@@ -33,6 +33,12 @@ pub(super) async fn dispatch(
 ) -> ProxyResponse {
     let to = match route {
         ListenerRoute::Service { destination, .. } if head.method != Method::CONNECT => {
+            let start_gate = &context.state.inbound.start_gate;
+            if destination.pin.is_some() && !start_gate.is_open_for_own() {
+                // The routes decide whether the pin counts. If the gate refuses calls, `send` reports that.
+                out_of_line(|| start_gate.opened(true)).await;
+            }
+
             if destination.pin.is_some() && sibling::follows_split(context, caller, destination, head) {
                 Cow::Owned(Destination::new(destination.service.clone(), destination.port))
             } else {
@@ -200,6 +206,11 @@ async fn send(
     interim_responses: &InterimResponses,
 ) -> ProxyResponse {
     let (call, mut observer) = Call::begin(context, caller, to, head, interim_responses);
+    if !context.state.inbound.start_gate.is_open_for_own()
+        && let Err(failure) = out_of_line(|| wait_for_routes(&call, head)).await
+    {
+        return call.fail(observer, &failure);
+    }
     if context.state.discovery.has_down_endpoints()
         && let Err(failure) = out_of_line(|| routed::wait_out_outage(&call, head)).await
     {
@@ -225,4 +236,12 @@ async fn send(
     drop(clusters);
     let body = replayable(body, &mut observer);
     call.forward(Target::service(to, cluster), head, body, observer).await.into_response()
+}
+
+/// Holds a request at the start gate, because the stored routes may be outdated.
+async fn wait_for_routes(call: &Call<'_>, head: &RequestHead) -> Result<(), Failure> {
+    let state = &call.context.state;
+    let deadline = call.to.pool(&state.discovery.clusters.load()).and_then(|pool| call.deadline(pool, None, head));
+
+    state.inbound.start_gate.admit_own(deadline).await
 }

@@ -60,6 +60,12 @@ pub(super) async fn open_with(
 
     let mut has_awaited_node = false;
     let cluster = async {
+        // The stored routes and homes may be outdated.
+        let start_gate = &context.state.inbound.start_gate;
+        if !start_gate.is_open_for_own() {
+            Box::pin(start_gate.admit_own(None)).await?;
+        }
+
         if to.takes_only_requests() {
             let detail = format!("the Kubernetes Service {} has no ready pod", to.service);
             return Err(Failure::new(ErrorCode::NoEndpoint, detail));
