@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::backend::{Backend, full, holding_backend, read_head};
-use super::client::{call, expect, expect_head, get, post, send_bytes};
+use super::client::{call, expect, expect_head, get, post, send_bytes, with_headers};
 use super::frames;
 use super::frames::{END_HEADERS, END_STREAM, frame};
 use super::http2::{read, request};
@@ -362,7 +362,11 @@ async fn clients_of_a_restarted_node_wait_for_a_stopped_host() {
     eventually("the services of the last run are known", || web.endpoints("db").len() == 1).await;
     let request = tokio::spawn(web.call(get("/")));
     let mut connection = send_bytes(web.listener("db"), "PING\r\n").await;
-    eventually("the connection waits", || web.metric("starling_tcp_open_connections", &[]) == 1).await;
+    let is_at_start_gate = async || {
+        let probe = web.call(with_headers(get("/"), &[("starling-timeout", "200ms")])).await;
+        probe.explanation().to_string().contains("has just started")
+    };
+    wait_for("the end of the wait for current routes", async { while is_at_start_gate().await {} }).await;
     let _orders = TestMesh::restart(&orders_setup);
     assert_eq!(request.await.unwrap().body, "ok");
     connection.write_all(b"QUIT\r\n").await.unwrap();

@@ -11,6 +11,8 @@ use super::client::{get, with_headers};
 use super::nodes::{NodeSetup, ParkedNode, TestMesh, TestNode, eventually};
 use super::routes::{route, text};
 
+const TO_ITSELF: &str = "{ backendRefs: [{ name: orders, port: 80 }] }";
+
 /// The first host of a mesh that denies all calls, and a member. The first host has no seeds, and offers and calls `orders`.
 /// Both are stopped.
 async fn stopped_mesh_that_denies(backend: &Backend) -> (TestMesh, [NodeSetup; 2]) {
@@ -99,7 +101,7 @@ async fn key_of_an_editor_unlocks_no_host() {
     let node = TestMesh::restart(&first);
     node.starling(&format!("admin key {key}")).await.succeeds();
     mesh.signed(&node, &format!("admin add editor {key}.pub --role editor --namespace default")).await.succeeds();
-    let file = mesh.file(&route("orders", "", "{ timeouts: { request: 9s } }"));
+    let file = mesh.file(&route("orders", "", TO_ITSELF));
     node.starling(&format!("apply -f {file} --key {key}")).await.succeeds();
     let signed = node.source.documents(DocumentsPart::Signed).signed.join("\n");
     node.stop().await.unwrap();
@@ -110,17 +112,17 @@ async fn key_of_an_editor_unlocks_no_host() {
 }
 
 #[tokio::test]
-async fn lone_host_that_has_lost_its_policies_refuses_calls_until_they_are_applied_again() {
+async fn lone_host_that_has_lost_its_documents_refuses_calls_until_they_are_applied_again() {
     let backend = Backend::fixed("served").await;
     let mesh = TestMesh::new();
     let node = mesh.node("lone").offers("orders", backend.address).with_listener("orders").start();
-    let timeout = route("orders", "", "{ timeouts: { request: 90s } }");
-    mesh.apply_text(&node, &timeout).await.succeeds();
+    let file = route("orders", "", TO_ITSELF);
+    mesh.apply_text(&node, &file).await.succeeds();
 
     let node = restart_with_empty_data(&stop_once_recorded(node, "documents").await);
     assert_locked(&node).await;
 
-    mesh.apply_text(&node, &timeout).await.succeeds();
+    mesh.apply_text(&node, &file).await.succeeds();
     assert_eq!(text(&node.call(get("/")).await), "served");
 }
 

@@ -156,26 +156,37 @@ fn theft_of_the_first_host_fails_until_its_ca_directory_is_recovered() {
     let token = site.owner.run("token create --name guest --dir stolen --admin b/admin.sock");
     site.owner.run(&format!("join {} --dir guest/identity", token.lines().next().unwrap()));
     site.owner.run("ca issue --name intruder --service */* --dir stolen --out intruder/identity");
-    let _intruder = site.start("intruder");
+    let intruder = site.start("intruder");
+    intruder.node.json(&["identity", "--renew"]);
+    let revoke = format!("starling revoke {} --dir CA-2", intruder.id());
 
     let output = respond(1, "ca");
     assert_eq!(names(&output, "root"), ["intruder"]);
     assert_eq!(names(&output, "joined"), ["guest"]);
-    assert_eq!(names(&output, "recovery"), [recover, &remove]);
+    assert_eq!(names(&output, "recovery"), [recover, &remove, &revoke]);
     assert!(output.contains("--without-ca"), "{output}");
 
     let epoch_of_the_thief = epoch(&site.old);
     site.owner.recover("ca-2", "b");
     assert!(epoch(&site.old) > epoch_of_the_thief);
-    assert_eq!(names(&respond(1, "ca-2"), "recovery"), [&*remove]);
+    assert_eq!(names(&respond(1, "ca-2"), "recovery"), [&*remove, &revoke]);
 
-    // This removal keeps the certificate of the intruder.
+    // This removal keeps the certificates that the thief has issued.
     site.owner.run("ca remove root --dir ca-2 --admin b/admin.sock");
-    assert_eq!(names(&respond(1, "ca-2"), "recovery"), [&*remove]);
+    assert_eq!(names(&respond(1, "ca-2"), "recovery"), [&*remove, &revoke]);
 
     site.owner.run(&format!("ca remove root --since {since} --dir ca-2 --admin b/admin.sock"));
+    assert_eq!(names(&respond(1, "ca-2"), "recovery"), [&*revoke]);
+
+    site.owner.run(&format!("revoke {} --dir ca-2 --admin b/admin.sock", intruder.id()));
     wait_until(DEADLINE, "the intruder is shut out", || site.b.node.state_of("intruder").as_deref() != Some("alive"));
-    assert!(names(&respond(0, "ca-2"), "recovery").is_empty());
+
+    // The new root is not exposed.
+    site.owner.run("ca issue --name own --dir ca-2 --out own/identity");
+    let _own = site.start("own");
+    let output = respond(0, "ca-2");
+    assert_eq!(names(&output, "root"), ["own"]);
+    assert!(names(&output, "recovery").is_empty());
     assert_eq!(site.b.node.state_of("old").as_deref(), Some("alive"));
 }
 

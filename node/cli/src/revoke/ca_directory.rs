@@ -1,9 +1,13 @@
 //! Whether a stolen host may have had the CA directory, and what is left to do about that. No I/O.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
+use starling_admin::SeenCertificateReport;
 use starling_documents::{Authority, Intent, MeshDocument, MeshSpec, Store};
 
 use super::steps::Keys;
+use super::verdict::Verdict;
 use crate::key_origins::was_removed_before;
 
 /// Whether the keys are those of the mesh's first enroller. `starling init` makes that host, and leaves the directory on it.
@@ -16,7 +20,7 @@ pub(super) fn is_first_host(mesh: &MeshSpec, keys: &Keys) -> bool {
 }
 
 /// The commands that make a copy of the mesh's first CA directory useless. Empty once they have all taken effect.
-pub(super) fn remaining_commands(store: &Store, since: Timestamp) -> Vec<String> {
+pub(super) fn remaining_commands(verdict: &Verdict, store: &Store, since: Timestamp) -> Vec<String> {
     let Some(mesh) = store.mesh().map(|mesh| &mesh.spec) else { return Vec::new() };
     let mut commands = Vec::new();
     if mesh.term == 1 {
@@ -27,8 +31,17 @@ pub(super) fn remaining_commands(store: &Store, since: Timestamp) -> Vec<String>
     let is_ended = |root: &Authority| {
         was_removed_before(root, since) || (root.removed.is_some() && Intent::StolenAuthority(root).is_in(mesh))
     };
-    let exposed = roots_of_first_term(store, mesh).filter(|root| !is_ended(root));
-    commands.extend(exposed.map(|root| format!("starling ca remove {} --since {since} --dir CA-2", root.name)));
+    let roots: Vec<_> = roots_of_first_term(store, mesh).collect();
+    for root in roots.iter().filter(|root| !is_ended(root)) {
+        commands.push(format!("starling ca remove {} --since {since} --dir CA-2", root.name));
+    }
+
+    // A key outlives its root once it has renewed at an enroller.
+    let is_exposed = |certificate: &&SeenCertificateReport| roots.iter().any(|root| certificate.is_from(root));
+    let exposed: BTreeSet<_> = verdict.trusted.iter().filter(is_exposed).map(|certificate| certificate.id).collect();
+    for id in verdict.from_root.keys().filter(|id| exposed.contains(id)) {
+        commands.push(format!("starling revoke {id} --dir CA-2"));
+    }
     commands
 }
 

@@ -58,7 +58,7 @@ impl Report {
         report.rows.extend(steps::link_rows(store, &revoked));
 
         let commands =
-            if verdict.had_ca_directory { ca_directory::remaining_commands(store, since) } else { Vec::new() };
+            if verdict.had_ca_directory { ca_directory::remaining_commands(verdict, store, since) } else { Vec::new() };
         report.rows.extend(commands.iter().map(|command| ("recovery", format!("`{command}`"))));
         report.needs_recovery = !commands.is_empty();
         report.value["recovery"] = json!(commands);
