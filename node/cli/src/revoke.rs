@@ -14,8 +14,7 @@ use serde_json::json;
 use starling_documents::{Document, REVOCATION_KIND, Revocation, Store};
 use starling_proto::node_list;
 
-use self::steps::Request;
-use self::theft::TheftArguments;
+use self::steps::{Request, TheftArguments};
 use crate::agent_trust::Targets;
 use crate::args::Global;
 use crate::documents::sign::{OutArguments, SignerArguments};

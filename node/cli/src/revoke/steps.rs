@@ -43,6 +43,19 @@ pub(super) struct Request {
     pub(super) force: bool,
 }
 
+#[derive(Debug, Args)]
+pub(super) struct TheftArguments {
+    /// With --since, only list what would end
+    #[arg(long, requires = "since")]
+    pub(super) dry_run: bool,
+    /// With --since, also revoke the keys of unknown origin
+    #[arg(long, requires = "since")]
+    pub(super) include_unknown: bool,
+    /// With --since, state that the mesh's first host had no CA directory at that time
+    #[arg(long, requires = "since")]
+    pub(super) without_ca: bool,
+}
+
 impl Request {
     pub(super) async fn open(&self, global: &Global) -> Result<(Signing, SeenCertificates), Failure> {
         let signing = self.signer.open(global).await?;

@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 use starling_admin::MemberReport;
@@ -20,7 +19,7 @@ use starling_proto::{Finding, NodeId, node_list};
 use tokio::time::Instant;
 
 use super::report::Report;
-use super::steps::{self, Keys, Request};
+use super::steps::{self, Keys, Request, TheftArguments};
 use super::verdict::Verdict;
 use crate::agent_trust::Targets;
 use crate::args::Global;
@@ -37,19 +36,6 @@ const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
 /// Time for running hosts to renew elsewhere. They try within 5 s, and again 10 s after a failure.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(45);
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-#[derive(Debug, Args)]
-pub(super) struct TheftArguments {
-    /// With --since, only list what would end
-    #[arg(long, requires = "since")]
-    dry_run: bool,
-    /// With --since, also revoke the keys of unknown origin
-    #[arg(long, requires = "since")]
-    pub(super) include_unknown: bool,
-    /// With --since, state that the mesh's first host had no CA directory at that time
-    #[arg(long, requires = "since")]
-    pub(super) without_ca: bool,
-}
 
 struct Response<'r> {
     global: &'r Global,

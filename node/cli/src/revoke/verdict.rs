@@ -8,8 +8,7 @@ use starling_documents::{Authority, Document, MAX_NAMES, MeshSpec, REVOCATION_KI
 use starling_proto::{NodeId, POD_SUFFIX, node_list};
 
 use super::ca_directory;
-use super::steps::{Keys, Request};
-use super::theft::TheftArguments;
+use super::steps::{Keys, Request, TheftArguments};
 use crate::failure::{Exit, Failure};
 use crate::kept_certificates::is_kept;
 use crate::key_origins::{Findings, History, Key, Origin, Theft};
