@@ -182,6 +182,7 @@ async fn node_that_has_not_joined_lists_no_targets() {
     let mesh = TestMesh::new();
     let (seed, _) = mesh.node("seed").write();
     let web = mesh.node("web").start();
+    mesh.signed(&web, "policy default allow").await.succeeds();
     eventually("the node serves alone", || web.source.ready().is_ok()).await;
 
     for route in ["nodes", "instances"] {
