@@ -77,17 +77,18 @@ class Mesh(Network):
         for log in self.directory.glob("*-agent.log"):
             assert "panicked" not in log.read_text(errors="replace"), log
 
-    def add(self, name, services, examples=(), binary=STARLING):
-        """Adds a host whose agent is ready to start. The first two hosts are the seeds."""
+    def add(self, name, services, examples=(), binary=STARLING, is_alone=False):
+        """Adds a host whose agent is ready to start. The first two hosts are the seeds, unless it is the only host."""
         host = self.attach(MeshHost(name, self.directory, {"starling": binary}))
 
         identity = self.directory / f"{name}-identity"
         run(self.ca_binary, "ca", "issue", "--dir", self.ca, "--name", name, "--out", identity, *(f"--service={service}" for service in services))
         shutil.copytree(identity, host.path("/etc/starling/identity"))
 
+        seeds = "[]" if is_alone else '["10.99.0.1:7947", "10.99.0.2:7947"]'
         host.write("/etc/starling/starling.toml", f"""
             node = {{ name = "{name}", shards = 2 }}
-            mesh = {{ advertise = "{host.address}", seeds = ["10.99.0.1:7947", "10.99.0.2:7947"] }}
+            mesh = {{ advertise = "{host.address}", seeds = {seeds} }}
         """)
         for example in examples:
             host.install(example)

@@ -53,7 +53,7 @@ def mesh(tmp_path):
         mesh.front_log = (mesh.directory / "switch-front.log").read_text
         until("the proxy listens", lambda: "listening" in mesh.front_log())
 
-        host = mesh.add("a", ["public", "shop/*"])
+        host = mesh.add("a", ["public", "shop/*"], is_alone=True)
         mesh.authority = mesh.pebble.keys_for(host).replace(":14000", ":16000")
         configure(host, mesh.authority)
         host.start_agent()

@@ -46,7 +46,7 @@ def mesh(tmp_path_factory):
     install_packages("haproxy")
     with Mesh(tmp_path_factory.mktemp("mesh")) as mesh:
         mesh.pebble = Pebble(mesh)
-        host = mesh.add("a", ["public", "shop/*"])
+        host = mesh.add("a", ["public", "shop/*"], is_alone=True)
         mesh.balancer = mesh.attach(Host("balancer", mesh.directory, {}))
 
         configure(host, mesh.pebble.keys_for(host))

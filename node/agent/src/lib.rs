@@ -188,7 +188,7 @@ impl Node {
             Box::pin(Membership::start(membership)).await
         };
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
-        let start = start_gate::Start::begin(&config, &identity.load(), &membership);
+        let start = start_gate::Start::begin(&config, &identity.load(), &membership, has_run);
         // Open the recorder only after the membership has locked the data directory.
         let recorder = Recorder::open(&config, &telemetry, history_clock).await;
 

@@ -48,12 +48,17 @@ struct Facts {
 
 impl Start {
     /// Call it before the membership runs: until then, the node would confirm the documents of other nodes.
-    pub(crate) fn begin(config: &Config, identity: &Identity, membership: &Membership) -> Self {
+    /// `has_run`: a node has used the data directory before.
+    pub(crate) fn begin(config: &Config, identity: &Identity, membership: &Membership, has_run: bool) -> Self {
+        let participation = Participation::read(&config.identity.dir, &membership.documents().load());
+        // A start that has failed early leaves a used directory too, but earlier releases leave no record in the identity.
+        let has_run_unrecorded = has_run && participation.is_none();
+
         let facts = Facts {
-            has_documents: records::has_documents(&config.node.data_dir, identity, membership),
+            has_documents: records::has_documents(&config.node.data_dir, identity, membership, has_run_unrecorded),
             has_other_seeds: config.mesh.has_other_seeds(),
             has_previous_members: membership.has_previous_members(),
-            participation: Participation::read(&config.identity.dir, &membership.documents().load()),
+            participation,
         };
         let start = Self::decide(facts);
         tracing::debug!(?facts, ?start, "the start gate is set");

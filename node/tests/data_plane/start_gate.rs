@@ -126,6 +126,18 @@ async fn lone_host_that_has_lost_its_documents_refuses_calls_until_they_are_appl
     assert_eq!(text(&node.call(get("/")).await), "served");
 }
 
+#[tokio::test]
+async fn lone_host_with_seeds_keeps_serving_with_the_data_of_an_earlier_release() {
+    let backend = Backend::fixed("served").await;
+    let mesh = TestMesh::new();
+    mesh.node("absent").write();
+    let (setup, _) = mesh.node("lone").offers("orders", backend.address).with_listener("orders").write();
+    TestMesh::restart(&setup).stop().await.unwrap();
+
+    fs::remove_file(setup.dir.join("data/awaiting-documents")).unwrap();
+    assert_eq!(text(&TestMesh::restart(&setup).call(get("/")).await), "served");
+}
+
 /// Without UDP, no gossip packet prompts the host that is joined to request the documents.
 #[tokio::test]
 async fn hosts_that_list_each_other_serve_once_they_have_met_and_again_after_emptying_a_mesh_without_documents() {

@@ -4,13 +4,17 @@
 use starling_identity::{Identity, Participation};
 use starling_membership::Membership;
 
-/// Whether this node has stored documents, or has met another member and has therefore received them.
-pub(super) fn has_unrecorded_arrival(identity: &Identity, membership: &Membership) -> bool {
-    let has_stored_documents =
-        Participation::of_member(identity, &membership.documents().load()) != Participation::Member;
+/// Whether the stored documents are those of the mesh. `has_run`: a node has used the directory before.
+pub(super) fn has_unrecorded_arrival(identity: &Identity, membership: &Membership, has_run: bool) -> bool {
+    let documents = membership.documents();
+    let has_stored_documents = Participation::of_member(identity, &documents.load()) != Participation::Member;
+
+    // Up to 0.5.0, such a host has served without ever meeting its seeds. An upgrade must not stop it.
+    let may_be_first = !identity.is_from_enroller() || documents.is_enroller(membership.id());
 
     // A node forgets a member that leaves, but keeps its certificate.
-    has_stored_documents
-        || membership.has_previous_members()
-        || membership.certificates().all().iter().any(|certificate| certificate.name != identity.spiffe().node())
+    let has_met_member = membership.has_previous_members()
+        || membership.certificates().all().iter().any(|certificate| certificate.name != identity.spiffe().node());
+
+    has_stored_documents || has_met_member || (has_run && may_be_first)
 }

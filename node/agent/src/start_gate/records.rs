@@ -19,9 +19,10 @@ const AWAITING_FILE: &str = "awaiting-documents";
 const RECEIVED_FILE: &str = "received-documents";
 
 /// Whether the data directory has the documents of the mesh.
-pub(super) fn has_documents(data_dir: &Path, identity: &Identity, membership: &Membership) -> bool {
+pub(super) fn has_documents(data_dir: &Path, identity: &Identity, membership: &Membership, has_run: bool) -> bool {
     let Ok(fingerprint) = fs::read_to_string(data_dir.join(RECEIVED_FILE)) else {
-        return !data_dir.join(AWAITING_FILE).exists() && migrate::has_unrecorded_arrival(identity, membership);
+        return !data_dir.join(AWAITING_FILE).exists()
+            && migrate::has_unrecorded_arrival(identity, membership, has_run);
     };
 
     // The host may have kept its directory, and joined another mesh.
