@@ -56,7 +56,7 @@ pub(super) enum Verb {
         /// Do not change the DNS resolver of the host
         #[arg(long)]
         no_resolver: bool,
-        /// Only block ports and install hosts entries and per-node source addresses, for use at boot before the network is up;
+        /// Only block ports and install hosts entries and source addresses, for use at boot before the network is up;
         /// redirects are unchanged
         #[arg(long)]
         only_shut: bool,
@@ -70,7 +70,7 @@ pub(super) enum Verb {
         main: MainFile,
         #[command(flatten)]
         namespace: NetnsArguments,
-        /// Keep blocked ports, hosts entries and per-node source addresses
+        /// Keep blocked ports, hosts entries and source addresses, and let calls to virtual IPs wait for the next `install`
         #[arg(long)]
         keep_shut: bool,
     },
@@ -126,11 +126,10 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
                 settings.resolver = None;
             }
 
-            let host_config = if settings.netns.is_none() { configured.config } else { None };
             match (dry_run, only_shut) {
                 (true, _) => Ok(write_stdout(&(capture::rules(&settings) + "\n"))?),
-                (false, true) => shut(global, &settings, &remembered, host_config),
-                (false, false) => install(global, &settings, &remembered, host_config),
+                (false, true) => shut(global, &settings, &remembered, configured.config),
+                (false, false) => install(global, &settings, &remembered, configured.config),
             }
         }
         Verb::Uninstall { main, namespace, keep_shut } => {
@@ -181,7 +180,7 @@ fn shut(
         done => done.map_err(|error| failed(&error))?,
     }
     let forgotten = remember(settings, remembered);
-    let setup = host_config.map_or_else(HostSetup::default, host_setup::install);
+    let setup = set_up_host(settings, host_config);
 
     let value = json!({ "netns": settings.netns, "shut": ports, "forgotten": forgotten, "host": setup });
     let mut lines = vec![("shut", describe_blocked(ports))];
@@ -202,7 +201,7 @@ fn install(
 ) -> Result<(), Failure> {
     let report = capture::install(settings).map_err(|error| failed(&error))?;
     let forgotten = remember(settings, remembered);
-    let setup = host_config.map_or_else(HostSetup::default, host_setup::install);
+    let setup = set_up_host(settings, host_config);
 
     let resolver = report.resolver.map(|kind| match kind {
         ResolverKind::SystemdResolved => "systemd-resolved",
@@ -233,6 +232,11 @@ fn install(
     lines.extend(report.skipped.iter().map(|(rules, why)| ("skipped", format!("{rules}: {why}"))));
     lines.extend(forgotten.map(|why| ("forgotten", why)));
     print_result(global.output, &range, &value, &lines)
+}
+
+/// Changes nothing if the capture is for another network namespace.
+fn set_up_host(settings: &CaptureConfig, config: Option<Config>) -> HostSetup {
+    if settings.netns.is_none() { host_setup::install(config) } else { HostSetup::default() }
 }
 
 /// Saves the options for later calls. Returns a message if that fails.

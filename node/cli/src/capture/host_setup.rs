@@ -1,4 +1,4 @@
-//! Host settings that need root, and that services use even while the agent is stopped: hosts entries and per-node source addresses.
+//! Host settings that need root, and that services use even while the agent is stopped: hosts entries and source addresses.
 
 use std::{fs, io};
 
@@ -28,36 +28,41 @@ impl HostSetup {
     }
 }
 
-pub(super) fn install(mut config: Config) -> HostSetup {
+/// `config` is `None` on a host without a configuration.
+pub(super) fn install(config: Option<Config>) -> HostSetup {
+    let mut setup = HostSetup::default();
+    match config.map_or_else(|| Ok(Vec::new()), write_hosts_entries) {
+        Ok(names) => setup.hosts_entries = names,
+        Err(error) => setup.warnings.push(format!("{} cannot be updated: {error}", hosts_file::PATH)),
+    }
+
+    // The route does not depend on the configuration, because services are also registered later.
+    match node_sources::install() {
+        Ok(()) => setup.source_range = Some(node_sources::RANGE.to_string()),
+        Err(error) => setup.warnings.push(format!("the agent's source addresses cannot be routed: {error}")),
+    }
+    setup
+}
+
+/// Returns the names of the entries.
+fn write_hosts_entries(mut config: Config) -> io::Result<Vec<String>> {
     // The certificate is not verified, because the clock may not be set this early at boot.
     let certificate = fs::read_to_string(config.identity.dir.join(NODE_CERTIFICATE)).unwrap_or_default();
     if let Some(name) = certificate_name(&certificate) {
         config.node.name = name;
     }
 
-    let mut setup = HostSetup::default();
     let entries = config.hosts_entries();
-    match hosts_file::update(hosts_file::PATH.as_ref(), &entries) {
-        Ok(()) => setup.hosts_entries = entries.into_iter().map(|entry| entry.name).collect(),
-        Err(error) => setup.warnings.push(format!("{} cannot be updated: {error}", hosts_file::PATH)),
-    }
-
-    // A route that is no longer configured stays, because open connections may use it.
-    if config.has_per_node_sources() || node_sources::is_installed() {
-        match node_sources::install() {
-            Ok(()) => setup.source_range = Some(node_sources::RANGE.to_string()),
-            Err(error) => setup.warnings.push(format!("per-node source addresses cannot be routed: {error}")),
-        }
-    }
-    setup
+    hosts_file::update(hosts_file::PATH.as_ref(), &entries)?;
+    Ok(entries.into_iter().map(|entry| entry.name).collect())
 }
 
-/// Removes the hosts entries and the route of per-node source addresses. Attempts both, even if one fails.
+/// Removes the hosts entries and the route of the source addresses. Attempts both, even if one fails.
 pub(super) fn remove() -> Result<(), Failure> {
     let failed =
         |what: &str, error: io::Error| Failure::new(Exit::Failed, format!("cannot remove {what}: {error}"), "");
 
     let entries = hosts_file::update(hosts_file::PATH.as_ref(), &[]);
-    node_sources::remove().map_err(|error| failed("the route of per-node source addresses", error))?;
+    node_sources::remove().map_err(|error| failed("the route of the source addresses", error))?;
     entries.map_err(|error| failed("the entries in /etc/hosts", error))
 }

@@ -117,6 +117,16 @@ fn calls_fail_without_the_route_until_it_is_installed() {
 }
 
 #[test]
+fn range_is_routed_without_any_setting_and_reaches_loopback_beside_all_captures() {
+    let mesh = MeshPlan::new("sources-default", 1).start(|_, _| {});
+    capture(&mesh, 0, &["install", "--all"]);
+
+    let script = "import socket; server = socket.create_server(('127.0.0.1', 0)); \
+                  client = socket.create_connection(server.getsockname(), 30, ('247.0.0.2', 0)); print(server.accept()[1][0])";
+    assert_eq!(mesh.host(0).run("python3", ["-c", script]).expect_success("the connection").trim(), "247.0.0.2");
+}
+
+#[test]
 fn neighbour_cannot_reach_the_host_through_the_range() {
     let (mesh, _server) = start("sources-guard", 2);
     let gateway = mesh.host(0).address().to_string();
