@@ -66,6 +66,8 @@ struct Observations {
     names_resolve: Option<bool>,
     /// Virtual IPs that are not served because another program has the port, each with the reason.
     port_conflicts: Vec<String>,
+    /// Names that get no address because of such a port, each with the reason.
+    withheld_names: Vec<String>,
 }
 
 impl CaptureStatus {
@@ -147,6 +149,18 @@ impl CaptureStatus {
         self.state.lock().port_conflicts = port_conflicts;
     }
 
+    pub(crate) fn set_withheld_names(&self, withheld_names: Vec<String>) {
+        self.state.lock().withheld_names = withheld_names;
+    }
+
+    pub(crate) fn port_conflict_hint(&self) -> String {
+        let remedy = match self.pod_ports.get() {
+            Some(_) => "the pod annotation starling.mesh/capture: nftables".to_owned(),
+            None => format!("`{}`", self.install_command()),
+        };
+        format!("{remedy} lets the program and the service share the port")
+    }
+
     /// Redirects queries for all DNS servers of this host here while the node runs, so that no other server resolves
     /// service names. `intercepts` passes the state to the DNS server. `has_ipv6`: that server also listens on `::1`.
     pub(crate) async fn intercept_dns(self: Arc<Self>, intercepts: Arc<AtomicBool>, has_ipv6: bool) {
@@ -226,12 +240,11 @@ impl CaptureStatus {
             reports.push(CheckReport::warning("capture", found, self.install_command()));
         }
 
-        let port_conflicts = self.state.lock().port_conflicts.clone();
-        let remedy = match self.pod_ports.get() {
-            Some(_) => "the pod annotation starling.mesh/capture: nftables".to_owned(),
-            None => format!("`{}`", self.install_command()),
+        let port_conflicts = {
+            let state = self.state.lock();
+            [&state.withheld_names[..], &state.port_conflicts[..]].concat()
         };
-        let hint = format!("{remedy} lets the program and the service share the port");
+        let hint = self.port_conflict_hint();
         reports.extend(port_conflicts.into_iter().map(|found| CheckReport::warning("ports", found, &hint)));
 
         for ListenerReport { name, address, .. } in listeners.iter().filter(|listener| listener.state == BOUND) {

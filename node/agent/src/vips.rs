@@ -6,6 +6,7 @@
 mod namespace;
 mod ports;
 mod udp;
+mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
@@ -28,6 +29,7 @@ use tokio::task::AbortHandle;
 pub(crate) use self::namespace::NamespaceVips;
 use self::ports::{Ports, Priority};
 use self::udp::{MAX_UDP_VIPS, UdpVips};
+use self::withheld::{TakenPorts, Withheld};
 use crate::traffic_capture::CaptureStatus;
 
 /// Interval of checking whether the redirect is installed, and whether a port has become free.
@@ -66,6 +68,8 @@ pub(crate) struct Vips {
     without_dns: bool,
     /// Ports of the names in use. Kept while a name has no endpoints, so that clients get an error from the mesh.
     ports: BTreeMap<MeshName, Ports>,
+    /// The names that get no address, each with a port that does not lead into the mesh.
+    withheld: BTreeMap<MeshName, Withheld>,
 }
 
 /// The addresses that need a socket, for TCP or for UDP.
@@ -100,6 +104,7 @@ impl Vips {
             registrar: registrar.inspect_err(|error| tracing::debug!(%error, "cannot open the capture rules")).ok(),
             without_dns,
             ports: BTreeMap::new(),
+            withheld: BTreeMap::new(),
         }
     }
 
@@ -195,7 +200,8 @@ impl Vips {
         }
         self.udp.update(&udp.addresses, udp_redirected);
 
-        let known = used.into_iter().filter_map(|name| Some((name.clone(), self.leads_into_mesh(&name, &programs)?)));
+        self.update_withheld(&programs, &TakenPorts::new(reserved));
+        let known = used.into_iter().filter_map(|name| Some((name.clone(), self.leads_into_mesh(&name)?)));
         self.on_demand.set(known.collect());
 
         let mut conflicts: Vec<_> = self.listeners.failures().map(ToString::to_string).collect();
@@ -204,6 +210,7 @@ impl Vips {
             conflicts.push(format!("{excess} ports exceed the limit of {MAX_LISTENERS} sockets on virtual IPs"));
         }
         self.status.set_port_conflicts(conflicts);
+        self.status.set_withheld_names(self.withheld.iter().map(|(name, cause)| self.explain(name, *cause)).collect());
     }
 
     /// Uses another thread, because finding the owner of a port scans all of `/proc`.
@@ -268,23 +275,41 @@ impl Vips {
     }
 
     /// Whether the ports of this name reach the mesh. `None` if they are not known yet.
-    fn leads_into_mesh(&self, name: &MeshName, programs: &[LocalProgram]) -> Option<bool> {
-        let (redirected, udp_redirected) = self.status.redirects();
-        let vip = self.proxy.discovery.vips.address_of_name(name)?;
-        let Some(ports) = self.ports.get(name).filter(|ports| !ports.is_empty()) else {
-            return (redirected || self.proxy.discovery.has_all_services()).then_some(redirected);
-        };
+    fn leads_into_mesh(&self, name: &MeshName) -> Option<bool> {
+        let (redirected, _) = self.status.redirects();
+        self.proxy.discovery.vips.address_of_name(name)?;
 
-        // Further ports are not required. Otherwise a service that adds a metrics port would become unreachable from hosts
-        // on which another program has that port.
-        let mut needed = ports.iter().filter(|(_, priority)| **priority != Priority::Further);
-        Some(needed.all(|(port, _)| {
-            let is_redirected = if port.is_udp { udp_redirected } else { redirected };
-            is_redirected
-                || self.is_open(SocketAddrV4::new(vip, port.number), port.is_udp)
-                // On the port of its own local program, a connection reaches that program or nothing.
-                || programs.iter().any(|program| program.port == *port && program.has_name(name))
-        }))
+        if self.ports.get(name).is_none_or(Ports::is_empty) {
+            return (redirected || self.proxy.discovery.has_all_services()).then_some(redirected);
+        }
+        Some(!self.withheld.contains_key(name))
+    }
+
+    fn update_withheld(&mut self, programs: &[LocalProgram], taken: &TakenPorts) {
+        let (redirected, udp_redirected) = self.status.redirects();
+        let mut withheld = BTreeMap::new();
+
+        for (name, ports) in &self.ports {
+            let Some(vip) = self.proxy.discovery.vips.address_of_name(name) else { continue };
+            let is_served = |port: Port| {
+                let is_redirected = if port.is_udp { udp_redirected } else { redirected };
+                is_redirected
+                    || self.is_open(SocketAddrV4::new(vip, port.number), port.is_udp)
+                    // On the port of its own local program, a connection reaches that program or nothing.
+                    || programs.iter().any(|program| program.port == port && program.has_name(name))
+            };
+
+            let Some(cause) = Withheld::find(ports, is_served, |port| taken.contains(port)) else { continue };
+            if self.withheld.get(name) != Some(&cause) {
+                tracing::warn!("{}; {}", self.explain(name, cause), self.status.port_conflict_hint());
+            }
+            withheld.insert(name.clone(), cause);
+        }
+        self.withheld = withheld;
+    }
+
+    fn explain(&self, name: &MeshName, cause: Withheld) -> String {
+        format!("{name}.{} does not resolve here: {cause}", self.proxy.suffix)
     }
 }
 

@@ -15,6 +15,7 @@ mod namespace;
 mod nftables;
 pub mod node_sources;
 mod pod;
+mod range_filter;
 mod range_route;
 mod redirect;
 mod redirect_lease;
@@ -57,6 +58,7 @@ pub use syn_filter::{SynFilter, SynVerdict};
 pub use table::Fingerprint;
 pub use virtual_ip_listeners::{ListenerChanges, MAX_LISTENERS, VirtualIpBindError, VirtualIpListeners};
 
+use self::range_filter::Redirected;
 use crate::dns::VirtualIpRange;
 pub use crate::loopback::is_own_address;
 use crate::netns::Netns;
@@ -169,6 +171,9 @@ pub enum CaptureError {
     /// The route of the virtual IPs could not be changed.
     #[error("the route of dns.vip_range cannot be changed: {0}")]
     Route(io::Error),
+    /// The filter of the virtual IPs could not be removed.
+    #[error("the tc filter of dns.vip_range cannot be removed from lo: {0}")]
+    Filter(io::Error),
     /// The resolver entry could not be installed.
     #[error(transparent)]
     Resolver(#[from] ResolverError),
@@ -197,8 +202,19 @@ pub fn install(config: &CaptureConfig) -> Result<Report, CaptureError> {
         }
 
         // The rules come first: without them, other machines could use the route.
-        let skipped = ruleset::load(&config.nft, config)?;
-        range_route::install(config.range).map_err(CaptureError::Route)?;
+        let mut skipped = ruleset::load(&config.nft, config)?;
+        let redirected = if skipped.contains_key(&OptionalRules::Registrations) {
+            Redirected::OnlyTcp
+        } else {
+            Redirected::TcpAndUdp
+        };
+        range_route::install(config.range, redirected).map_err(CaptureError::Route)?;
+        if let Err(error) = range_filter::install(config.range, redirected) {
+            skipped.insert(OptionalRules::RangeFilter, error.to_string());
+        }
+
+        // Calls may be waiting since a firewall reload removed the rules.
+        conntrack::redirect_unanswered(config.range.net());
         Ok(skipped)
     })??;
 
@@ -208,6 +224,7 @@ pub fn install(config: &CaptureConfig) -> Result<Report, CaptureError> {
         Err(error) => {
             // An error of the rollback is ignored, so that the caller sees why the installation failed.
             let _undone = uninstall(config, true);
+            let _released = within(config, |_| release_range());
             Err(error.into())
         }
     }
@@ -219,7 +236,7 @@ pub fn shut_ports(config: &CaptureConfig) -> Result<(), CaptureError> {
 }
 
 /// Removes everything that [`install`] created, from any state. The rules are removed even if the resolver entry cannot be.
-/// With `keep_shut`, shut ports stay shut.
+/// With `keep_shut`, shut ports stay shut, and calls to virtual IPs wait for the next installation.
 pub fn uninstall(config: &CaptureConfig, keep_shut: bool) -> Result<(), CaptureError> {
     if let Err(error) = forget(config, keep_shut) {
         tracing::warn!(%error, "the options of earlier installations are still remembered");
@@ -230,7 +247,7 @@ pub fn uninstall(config: &CaptureConfig, keep_shut: bool) -> Result<(), CaptureE
 
     let unload = move |config: &CaptureConfig| {
         ruleset::unload(&config.nft, keep_shut)?;
-        range_route::remove().map_err(CaptureError::Route)
+        if keep_shut { Ok(()) } else { release_range() }
     };
     match within(config, unload) {
         // The rules of a deleted namespace are gone.
@@ -238,6 +255,12 @@ pub fn uninstall(config: &CaptureConfig, keep_shut: bool) -> Result<(), CaptureE
         unloaded => unloaded??,
     }
     Ok(resolver?)
+}
+
+/// Removes the route and the filter of the virtual IPs, so that an agent can listen on those of a loopback range.
+fn release_range() -> Result<(), CaptureError> {
+    range_route::remove().map_err(CaptureError::Route)?;
+    range_filter::remove().map_err(CaptureError::Filter)
 }
 
 /// Removes the options of this installation from its file, which may not be that of the current configuration.

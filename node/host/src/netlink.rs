@@ -2,6 +2,7 @@
 
 pub(crate) mod netfilter;
 pub(crate) mod route;
+pub(crate) mod traffic_control;
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::{io, iter};

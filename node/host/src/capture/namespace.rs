@@ -5,11 +5,12 @@
 use std::io;
 use std::sync::Arc;
 
+use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::early_calls;
+use super::conntrack;
 use super::pod::{DirectMonitor, DirectReading, PodRules, PodSockets, Redirects};
 use super::table::Fingerprint;
 use crate::netlink::netfilter::Netfilter;
@@ -171,10 +172,9 @@ impl PodTable {
     /// Redirects the connections that a container began before its capture. A pod has none, because it starts only after its
     /// capture.
     fn redirect_early_calls(&self) {
-        if matches!(self.kind, NamespaceKind::Container)
-            && let Err(error) = early_calls::forget_unanswered()
-        {
-            tracing::debug!(%error, "calls from before the capture will fail");
+        if matches!(self.kind, NamespaceKind::Container) {
+            // The default is 0.0.0.0/0: calls to siblings are redirected too.
+            conntrack::redirect_unanswered(Ipv4Net::default());
         }
     }
 

@@ -26,10 +26,11 @@ pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, 
 pub use self::inbound::{InboundRules, NodeRules};
 pub use self::redirects::Redirects;
 pub use self::return_route::{ReturnRoute, connect_as};
+use super::range_filter::{self, Redirected};
 use super::ruleset::PRIORITY;
 use super::syn_filter::{self, SynFilter};
 use super::table::{Fingerprint, POD};
-use super::{CAPTURE_PORT, DNS_PORT, early_calls, range_route};
+use super::{CAPTURE_PORT, DNS_PORT, conntrack, early_calls, range_route};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
 use crate::marks::{POD_QUERY_ZONE, SOCKET_MARK};
@@ -76,7 +77,11 @@ impl PodRules {
         let tcp_dns = format!(
             "tcp dport 53 oifname != lo meta mark != {SOCKET_MARK} meta nfproto != @no_agent redirect to :{DNS_PORT}"
         );
-        self.load(&self.content(redirects, &tcp_dns, &self.inbound.admission_to_pod()))
+        let fingerprint = self.load(&self.content(redirects, &tcp_dns, &self.inbound.admission_to_pod()))?;
+
+        // Calls may be waiting since another program removed the rules.
+        conntrack::redirect_unanswered(self.range.net());
+        Ok(fingerprint)
     }
 
     /// Like [`Self::install_with`], for a container. DNS over TCP is not redirected, because the agent cannot relay it from inside.
@@ -87,13 +92,16 @@ impl PodRules {
         // A container on an internal network has no default route.
         let has_route = loopback::source_address((self.range.address_at(1), DNS_PORT).into()).is_some();
         if !has_route {
-            range_route::install(self.range)?;
+            range_route::install(self.range, Redirected::TcpAndUdp)?;
         }
         Ok(fingerprint)
     }
 
     fn load(&self, content: &str) -> io::Result<Fingerprint> {
         let fingerprint = POD.replace(content)?;
+        if let Err(error) = range_filter::install(self.range, Redirected::TcpAndUdp) {
+            tracing::warn!(%error, "cannot add a tc filter: without its rules, a pod's calls may reach its own programs");
+        }
         if let Err(error) = self.inbound.reset_blocked() {
             tracing::warn!(%error, "cannot reset the direct connections of a protected pod: its server may keep them");
         }
@@ -117,7 +125,8 @@ impl PodRules {
         POD.replace(&content).map(drop)
     }
 
-    /// Removes the rules and routes, if there are any.
+    /// Removes the rules and routes, if there are any. The filter of the range stays until the pod ends, because its programs may
+    /// still have virtual IPs.
     pub fn remove() -> io::Result<()> {
         range_route::remove()?;
         POD.remove()?;

@@ -86,10 +86,12 @@ starling_proto::labels! {
         SourcePorts = "source-ports",
         /// The copy of source ports for IPv6.
         Ipv6SourcePorts = "ipv6-source-ports",
-        /// The refusal of connections to unavailable instances. It needs nftables 0.9.3 and Linux 5.4.
+        /// The refusal of connections to unavailable names. It needs nftables 0.9.3 and Linux 5.4.
         SynFilter = "syn-filter",
         /// The wait of containers that are not captured yet. It needs the same versions.
         EarlyCalls = "early-calls",
+        /// The tc filter for packets that no rule has redirected. It needs the modules `sch_ingress` and `cls_bpf`.
+        RangeFilter = "range-filter",
     }
 }
 

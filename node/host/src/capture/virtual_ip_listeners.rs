@@ -42,6 +42,9 @@ pub enum VirtualIpBindError {
         "{0} is not open to callers: the port is reserved for a local program, which does not listen yet; `starling capture install` lets both be"
     )]
     Reserved(SocketAddrV4),
+    /// A range outside `127.0.0.0/8`, which only the redirect serves.
+    #[error("{0} is not open to callers: a dns.vip_range outside 127.0.0.0/8 needs `starling capture install`")]
+    NotLocal(SocketAddrV4),
     /// Too many listeners without the capture.
     #[error(
         "{0} services are not open to callers at their addresses: without `starling capture install` at most {MAX_LISTENERS} are"
@@ -204,6 +207,7 @@ fn bind(
             VirtualIpBindError::InUse { address, holder }
         }
         (io::ErrorKind::PermissionDenied, _) => VirtualIpBindError::Privileged(address),
+        (io::ErrorKind::AddrNotAvailable, _) => VirtualIpBindError::NotLocal(address),
         _ => VirtualIpBindError::Other(address, error.to_string()),
     })
 }

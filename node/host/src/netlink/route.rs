@@ -14,20 +14,32 @@ const FR_ACT_TO_TBL: u8 = 1;
 const FRA_PRIORITY: u16 = 6;
 const FRA_FWMARK: u16 = 10;
 
-/// `ip route add local DESTINATION dev lo table TABLE proto PROTOCOL [src SOURCE]`
-pub(crate) struct LocalRoute {
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RouteType {
+    /// The addresses belong to this host.
+    Local,
+    /// No socket can have the addresses, so no program can accept a connection to them.
+    Unicast,
+}
+
+/// `ip route add TYPE DESTINATION dev lo table TABLE proto PROTOCOL [src SOURCE]`
+pub(crate) struct LoopbackRoute {
+    pub(crate) route_type: RouteType,
     pub(crate) destination: Ipv4Net,
     pub(crate) table: u8,
     pub(crate) protocol: u8,
     pub(crate) source: Option<Ipv4Addr>,
 }
 
-impl LocalRoute {
+impl LoopbackRoute {
     /// `kind` is `RTM_NEWROUTE` or `RTM_DELROUTE`.
     pub(crate) fn change(&self, kind: u16, flags: u16) -> io::Result<()> {
-        let Self { destination, table, protocol, source } = *self;
-        let prefix_len = destination.prefix_len();
-        let header = [AF_INET, prefix_len, 0, 0, table, protocol, libc::RT_SCOPE_HOST, libc::RTN_LOCAL, 0, 0, 0, 0];
+        let Self { route_type, destination, table, protocol, source } = *self;
+        let (scope, route_type) = match route_type {
+            RouteType::Local => (libc::RT_SCOPE_HOST, libc::RTN_LOCAL),
+            RouteType::Unicast => (libc::RT_SCOPE_LINK, libc::RTN_UNICAST),
+        };
+        let header = [AF_INET, destination.prefix_len(), 0, 0, table, protocol, scope, route_type, 0, 0, 0, 0];
 
         let mut message = Message::new(kind, NLM_F_ACK | flags, header)
             .with(libc::RTA_DST, &destination.network().octets())

@@ -152,14 +152,24 @@ fn peer_gets_no_address_that_would_lead_to_a_local_program() {
 }
 
 #[test]
-fn service_resolves_although_a_further_port_is_taken() {
+fn service_does_not_resolve_while_a_local_program_has_its_further_port() {
     let (mut mesh, _servers) = prepare(&MeshPlan::new("further-taken", 3).unprivileged(), |_| {});
-    let _own_metrics = mesh.host(0).web_server("0.0.0.0:9187", "own");
+    let own_metrics = mesh.host(0).web_server("0.0.0.0:9187", "own");
     start_client(&mut mesh);
+    assert_eq!(dig(mesh.host(0), &["@127.0.0.1", "-p", "5391", "db.mesh"]), "");
 
-    let vip = dig(mesh.host(0), &["@127.0.0.1", "-p", "5391", "db.mesh"]);
-    assert!(call(mesh.host(0), &[], &[&format!("{vip}:5432")]).ends_with(":5432\n"));
-    assert!(mesh.starling(0, &["check"]).stdout.contains(&format!("{vip}:9187")));
+    let cause = "db.mesh does not resolve here: its TCP port 9187 belongs to a local program";
+    for text in [mesh.starling(0, &["check"]).stdout, mesh.agent(0).log()] {
+        assert!(text.contains(cause) && text.contains("starling capture install"), "{text}");
+    }
+
+    drop(own_metrics);
+    let mut vip = String::new();
+    wait_until(WAIT_TIMEOUT, "the name resolves", || {
+        vip = dig(mesh.host(0), &["@127.0.0.1", "-p", "5391", "db.mesh"]);
+        !vip.is_empty()
+    });
+    assert!(call(mesh.host(0), &[], &[&format!("{vip}:9187")]).starts_with("pg-"));
 }
 
 #[test]

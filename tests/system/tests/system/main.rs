@@ -24,6 +24,7 @@ mod instance_names;
 mod large_mesh;
 mod mass_failure;
 mod mesh;
+mod missing_rules;
 mod names;
 mod nat;
 mod node_sources;

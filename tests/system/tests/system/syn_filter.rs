@@ -28,7 +28,7 @@ pub(crate) fn start(name: &str, keys: &str) -> MeshOfHosts {
     mesh
 }
 
-fn dig(mesh: &MeshOfHosts, name: &str, kind: &str) -> String {
+pub(crate) fn dig(mesh: &MeshOfHosts, name: &str, kind: &str) -> String {
     mesh.host(0).run("dig", ["+short", name, kind]).stdout
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn exchange([client, server]: &[TcpStream; 2]) {
 }
 
 #[track_caller]
-fn wait_for_error(host: &Host, address: SocketAddrV4, kind: ErrorKind) {
+pub(crate) fn wait_for_error(host: &Host, address: SocketAddrV4, kind: ErrorKind) {
     wait_until(WAIT_TIMEOUT, &format!("connect() fails: {kind}"), || match connect(host, address) {
         Ok(mut stream) => {
             stream.set_read_timeout(Some(CONNECT_TIMEOUT)).unwrap();

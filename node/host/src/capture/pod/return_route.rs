@@ -15,12 +15,13 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use crate::dial;
 use crate::marks::RETURN_MARK;
-use crate::netlink::route::{LocalRoute, MarkRule};
+use crate::netlink::route::{LoopbackRoute, MarkRule, RouteType};
 use crate::netlink::{NLM_F_CREATE, NLM_F_EXCL};
 use crate::netns::Netns;
 
 const RULE: MarkRule = MarkRule { mark: RETURN_MARK, priority: RETURN_MARK, table: RETURN_MARK };
-const ROUTE: LocalRoute = LocalRoute {
+const ROUTE: LoopbackRoute = LoopbackRoute {
+    route_type: RouteType::Local,
     destination: Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0),
     table: RULE.table,
     protocol: libc::RTPROT_STATIC,
