@@ -7,12 +7,14 @@
 //! responds, but fails a strict check.
 
 mod closed_port;
+mod listeners;
 mod monitor;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_proto::CONTAINER_LABEL;
+use starling_host::loopback::is_own_address;
+use starling_proto::{CONTAINER_LABEL, Protocol};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::health_check::HealthCheckError;
 use starling_proxy::inbound::{HealthState, LocalEndpoint, Readiness, Resolver};
@@ -20,6 +22,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::listeners::Listeners;
 use self::monitor::{Monitor, Transition};
 use crate::recorder::{HealthChange, Recorder};
 use crate::registry::Registry;
@@ -46,9 +49,11 @@ pub(crate) async fn watch(
         }
     };
 
+    let listeners = Listeners::default();
     tokio::select! {
         () = stop.cancelled() => {}
-        () = run_monitors(&proxy, &registry, sender, is_restart) => {}
+        never = listeners.poll() => never,
+        () = run_monitors(&proxy, &registry, &listeners, sender, is_restart) => {}
         () = publishing => {}
     }
 }
@@ -56,6 +61,7 @@ pub(crate) async fn watch(
 async fn run_monitors(
     proxy: &Arc<ProxyState>,
     registry: &Registry,
+    listeners: &Listeners,
     transitions: mpsc::UnboundedSender<Transition>,
     is_restart: bool,
 ) {
@@ -75,12 +81,16 @@ async fn run_monitors(
             if registry.reports_closed_port(&endpoint) {
                 let status = Arc::downgrade(&endpoint.status);
                 let service = endpoint.service.clone();
+                let address = endpoint.application.address();
+                let own_address =
+                    address.filter(|address| endpoint.protocol == Protocol::Tcp && is_own_address(address.ip()));
                 monitors.spawn(closed_port::watch(
                     status,
                     Arc::clone(&check),
                     registry.clone(),
                     service,
                     endpoint.number,
+                    own_address.map(|address| listeners.watch(address)),
                     // Also probe a container at once, because other containers often begin by testing whether its port is
                     // open.
                     is_in_doubt || endpoint.labels.contains_key(CONTAINER_LABEL),

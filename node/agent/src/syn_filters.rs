@@ -1,8 +1,10 @@
-//! Keeps the verdicts for unavailable instances in the rules of the host, and of all its pods and containers (decision 6).
+//! Keeps the verdicts for unavailable services and instances in the rules of the host, and of all its pods and containers (decision 6).
 //!
-//! A SYN filter acts on the first packet of a TCP connection, so that `connect()` to an unavailable instance fails as it
+//! A SYN filter acts on the first packet of a TCP connection, so that `connect()` to an unavailable name waits or fails as it
 //! would without the mesh. A verdict says whether that packet is accepted, refused or dropped at one address and port.
 
+mod service_port;
+mod services;
 mod verdicts;
 
 use std::sync::Arc;
@@ -15,10 +17,13 @@ use starling_proto::NodeId;
 use starling_proxy::{Discovery, ProxyState};
 use tokio_util::sync::CancellationToken;
 
+use self::services::CalledServices;
 use self::verdicts::{CalledInstances, Verdicts};
 
 /// A verdict expires after three seconds.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Each verdict costs one datagram a second in every network namespace.
+const MAX_VERDICTS: usize = 256;
 
 /// One filter for each network namespace that the node serves.
 #[derive(Clone)]
@@ -26,6 +31,7 @@ pub(crate) struct SynFilters(Arc<Mutex<Filters>>);
 
 struct Filters {
     instances: CalledInstances,
+    services: CalledServices,
     verdicts: Verdicts,
     namespaces: Vec<Arc<SynFilter>>,
 }
@@ -35,11 +41,13 @@ impl SynFilters {
     pub(crate) fn start(proxy: &ProxyState, this_node: NodeId, stop: &CancellationToken) -> Self {
         let discovery = &proxy.discovery;
         let instances = CalledInstances::new(Arc::clone(discovery), this_node);
-        let filters = Arc::new(Mutex::new(Filters { instances, verdicts: Verdicts::new(), namespaces: Vec::new() }));
+        let services = CalledServices::new(Arc::clone(discovery), this_node);
+        let filters =
+            Arc::new(Mutex::new(Filters { instances, services, verdicts: Verdicts::new(), namespaces: Vec::new() }));
 
         // A client connects right after its lookup.
         let weak = Arc::downgrade(&filters);
-        discovery.vips.on_new_instance(move || {
+        discovery.vips.on_first_lookup(move || {
             if let Some(filters) = weak.upgrade() {
                 filters.lock().update();
             }
@@ -77,6 +85,7 @@ impl SynFilters {
         loop {
             tokio::select! {
                 Ok(()) = services.changed() => self.0.lock().update(),
+                () = discovery.tcp_calls.outage_changed() => self.0.lock().update(),
                 _ = renewals.tick() => {
                     let mut filters = self.0.lock();
                     filters.update();
@@ -90,7 +99,8 @@ impl SynFilters {
 impl Filters {
     /// Applies the verdicts that have changed.
     fn update(&mut self) {
-        let verdicts = self.instances.verdicts();
+        let wanted = self.instances.verdicts().into_iter().chain(self.services.verdicts());
+        let verdicts: Verdicts = wanted.take(MAX_VERDICTS).collect();
 
         // An address that no longer has a verdict is reset to `Accept`.
         let mut changes: Verdicts = self.verdicts.keys().map(|address| (*address, SynVerdict::Accept)).collect();

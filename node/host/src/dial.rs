@@ -131,11 +131,6 @@ pub fn enable_redirect_keepalive(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// Number of bytes that have arrived, and were not read yet.
-pub fn unread_bytes(stream: &TcpStream) -> u64 {
-    rustix::io::ioctl_fionread(stream).unwrap_or(0)
-}
-
 /// [`connect_local`] by host name.
 ///
 /// # Errors

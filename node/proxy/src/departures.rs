@@ -63,7 +63,7 @@ impl WaitLimits {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Departed {
-    endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint,
     /// The endpoint's node is away, and calls wait for it.
     is_away: bool,
     /// The endpoint has left because its agent restarts. Unlike [`Endpoint::is_restarting`], this needs no announcement.

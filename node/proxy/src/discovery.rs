@@ -26,6 +26,7 @@ use crate::pods::directory::PodDirectory;
 use crate::pods::refused_ports::RefusedPodPorts;
 use crate::shared_routes::SharedRoutes;
 use crate::siblings::SupersededSiblings;
+use crate::tcp_calls::TcpCalls;
 
 /// Maximum time after the start in which requests wait for a service, while the catalog is still loading. Multiplied by the
 /// size factor.
@@ -47,10 +48,12 @@ pub struct Discovery {
     /// The containers of this host whose Compose names follow a split.
     pub siblings: SupersededSiblings,
     pub(crate) declared_homes: DeclaredHomes,
+    /// Facts about the TCP connections of local programs.
+    pub tcp_calls: TcpCalls,
     /// When the node started.
     pub started: Instant,
     /// `mesh.outage_grace`.
-    pub(crate) outage_grace: Duration,
+    pub outage_grace: Duration,
     services: watch::Sender<Arc<Services>>,
     departures: Mutex<Departures>,
     /// Number of endpoints whose nodes are down. Requests check it first, and so avoid the lock of `departures` while all
@@ -78,6 +81,7 @@ impl Discovery {
             cluster_ips: ClusterIps::default(),
             siblings: SupersededSiblings::default(),
             declared_homes: DeclaredHomes::default(),
+            tcp_calls: TcpCalls::default(),
             started: now,
             outage_grace: config.mesh.outage_grace,
             services: watch::Sender::default(),
@@ -250,6 +254,23 @@ impl Discovery {
         down.any(|endpoint| name.instance.as_ref() == Some(&endpoint.instance))
     }
 
+    /// Whether a TCP connection to this port could use an endpoint whose node was declared down within `mesh.outage_grace`.
+    pub fn has_down_host(&self, service: &ServiceName, port: u16) -> bool {
+        let is_usable = |endpoint: &Endpoint| endpoint.is_last_resort() && !endpoint.is_held_for_tcp();
+        self.has_down_endpoints() && self.departures.lock().down(service, port, Instant::now()).any(is_usable)
+    }
+
+    /// Whether a TCP connection would wait for a service that has no instance.
+    pub fn is_awaited(&self, service: &ServiceName) -> bool {
+        let departed = self.departures.lock().last_of(&service.clone().into()).cloned();
+        Instant::now() < self.return_deadline(departed, |_| WaitLimits::default())
+    }
+
+    /// One of the last instances of a service that has lost all of them within the last day.
+    pub fn last_instance(&self, service: &ServiceName) -> Option<Endpoint> {
+        self.departures.lock().last_of(&service.clone().into()).map(|departed| departed.endpoint.clone())
+    }
+
     /// The cluster for a call to the address of pods that have just left the mesh ([`Self::former_clusters`]). `None` unless
     /// the client called a pod IP or a cluster IP.
     fn former_cluster(&self, to: &Destination, protocol: Protocol) -> Option<Arc<Cluster>> {
@@ -279,7 +300,7 @@ impl Discovery {
     }
 
     /// Protocol that a TCP port declares, or did before it was withdrawn. Waits like [`Self::cluster`], but not for a
-    /// node that is down: the caller waits for that one, and notices if its client gives up.
+    /// node that is down: the caller waits for that one, and an HTTP server notices if its client gives up.
     pub(crate) async fn protocol(&self, to: &Destination) -> Option<Protocol> {
         let is_leaving = || self.former_cluster(to, Protocol::Tcp).is_some();
         if !to.is_undeclared_port && self.is_only_routed(&to.service) && !is_leaving() {

@@ -29,6 +29,7 @@ pub mod shard;
 mod shared_routes;
 mod siblings;
 mod state;
+mod tcp_calls;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -53,6 +54,7 @@ pub use settings::Settings;
 pub use shared_routes::SharedRoutes;
 pub use siblings::{Sibling, SupersededSiblings};
 pub use state::{PassthroughCounts, ProxyState};
+pub use tcp_calls::TcpCalls;
 
 /// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused
 /// parts: a future of 4 KB may begin with 300 used bytes.

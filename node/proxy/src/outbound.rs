@@ -1,6 +1,5 @@
 //! Connections of local programs and of clients outside the mesh, and the requests that they send to services.
 
-mod abandonment;
 mod attempts;
 mod call;
 mod caller;

@@ -214,7 +214,7 @@ async fn session_at_one_of_two_strict_replicas_outlasts_an_outage() {
 }
 
 #[tokio::test]
-async fn data_of_a_client_that_gave_up_is_dropped_but_not_that_of_one_that_only_sent_or_half_closed() {
+async fn data_that_was_accepted_in_an_outage_is_delivered_however_its_client_closes() {
     let (backend, mut messages) = Backend::reporting(|mut stream| async move { read_rest(&mut stream).await }).await;
     let mesh = TestMesh::new();
     let _db = mesh.node("db-1").offers_protocol("db", backend.address, "tcp").with(LONG_GRACE).start();
@@ -225,22 +225,21 @@ async fn data_of_a_client_that_gave_up_is_dropped_but_not_that_of_one_that_only_
 
     drop(send_bytes(web.listener("db"), "log line").await);
     let mut patient = send_bytes(web.listener("db"), "query").await;
-    let mut impatient = send_bytes(web.listener("db"), "write").await;
-    tokio::time::timeout(std::time::Duration::from_secs(1), impatient.read_u8()).await.expect_err("it waits");
+    let mut pausing = send_bytes(web.listener("db"), "write").await;
+    tokio::time::timeout(std::time::Duration::from_secs(1), pausing.read_u8()).await.expect_err("it waits");
 
-    let connections = || web.metric("starling_local_connections", &[]);
-    eventually("all three wait", || connections() == 3).await;
+    eventually("all three wait", || web.metric("starling_local_connections", &[]) == 3).await;
+    drop(pausing);
     patient.shutdown().await.unwrap();
-    drop(impatient);
-    eventually("a connection stops waiting", || connections() < 3).await;
+    tokio::time::timeout(std::time::Duration::from_secs(1), patient.read_u8()).await.expect_err("it waits");
 
     heal(&mesh, &web).await;
     assert_eq!(read_rest(&mut patient).await, "");
 
     let mut delivered = Vec::new();
-    while delivered.len() < 2 {
+    while delivered.len() < 3 {
         delivered.extend(wait_for("a message", messages.recv()).await.filter(|message| !message.is_empty()));
     }
     delivered.sort();
-    assert_eq!(delivered, ["log line", "query"]);
+    assert_eq!(delivered, ["log line", "query", "write"]);
 }

@@ -9,9 +9,6 @@ use starling_host::capture::SynVerdict;
 use starling_proto::{Endpoint, MeshName, NodeId, Protocol};
 use starling_proxy::Discovery;
 
-/// Each verdict costs one datagram a second in every network namespace.
-const MAX_VERDICTS: usize = 256;
-
 pub(super) type Verdicts = BTreeMap<SocketAddrV4, SynVerdict>;
 
 /// The instances that local programs have looked up.
@@ -27,7 +24,8 @@ impl CalledInstances {
         Self { discovery, this_node, ports: BTreeMap::new() }
     }
 
-    pub(super) fn verdicts(&mut self) -> Verdicts {
+    /// The verdicts other than `Accept`, beginning with the most important ones.
+    pub(super) fn verdicts(&mut self) -> Vec<(SocketAddrV4, SynVerdict)> {
         let addresses = self.discovery.vips.instances(SystemTime::now());
         self.ports.retain(|name, _| addresses.contains_key(name));
 
@@ -69,7 +67,7 @@ impl CalledInstances {
             (is_closed && self.discovery.siblings.get(name).is_none())
                 .then(|| (address, self.closed_verdict(instance.key.node)))
         });
-        closed.into_iter().chain(missing).chain(pod_verdicts).chain(container_verdicts).take(MAX_VERDICTS).collect()
+        closed.into_iter().chain(missing).chain(pod_verdicts).chain(container_verdicts).collect()
     }
 
     fn listed_verdicts(&self, endpoints: &[&Endpoint]) -> impl Iterator<Item = (u16, SynVerdict)> {

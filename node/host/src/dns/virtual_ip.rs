@@ -59,7 +59,7 @@ pub struct VirtualIpTable {
     services: ArcSwap<Services>,
     writing: Mutex<()>,
     changed: Notify,
-    on_new_instance: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    on_first_lookup: OnceLock<Box<dyn Fn() + Send + Sync>>,
     complete: AtomicBool,
     is_joining: AtomicBool,
     /// All services get addresses, even in a large mesh.
@@ -94,7 +94,7 @@ impl VirtualIpTable {
             services: ArcSwap::default(),
             writing: Mutex::new(()),
             changed: Notify::new(),
-            on_new_instance: OnceLock::new(),
+            on_first_lookup: OnceLock::new(),
             complete: AtomicBool::new(true),
             is_joining: AtomicBool::new(false),
             is_eager: AtomicBool::new(false),
@@ -398,7 +398,7 @@ struct Vip {
     /// Unix seconds of the last lookup or connection by a local program, to the hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     used_at: Option<u64>,
-    /// Unix seconds of the last lookup of an instance, or of a service in a large mesh, by any client, to the hour.
+    /// Unix seconds of the last lookup by any client, to the hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     looked_up_at: Option<u64>,
 }

@@ -20,7 +20,8 @@ use self::first_line::{Detected, MAX_REQUEST_LINE};
 use self::guard::{Guard, OnRequestLine};
 use self::speculation::{Greeting, Speculation};
 use crate::ingress::proxy_protocol;
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, abandonment, http1};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, http1};
+use crate::tcp_calls::Traffic;
 
 /// Time for the rest of a first line that may belong to another protocol, whose client would wait for a response.
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -57,18 +58,25 @@ impl Undetected {
 
         if detected == Detected::Http || self.refuses_proxy_header(&buffered) {
             drop(speculation);
+            self.on_detected(Traffic::Http);
             return Stage::new(http1::serve(self.context, stream, buffered.freeze(), self.route, self.caller));
         }
 
+        let client_data = speculation.client_data();
         let opened = tokio::select! {
             biased;
-            opened = speculation.into_tunnel() => Some(opened),
-            () = abandonment::abandoned(&self.context, &self.to, &stream, self.caller.netns.as_deref()) => None,
+            never = client_data.watch(&stream, &buffered) => never,
+            opened = speculation.into_tunnel() => opened,
             never = half_close::watch(stream.plain()) => never,
         };
 
         match opened {
-            Some(Ok(tunnel)) => {
+            Ok(tunnel) => {
+                // A port probe sends nothing, whatever the protocol.
+                if !buffered.is_empty() || !tunnel.stream.hop.unwritten.is_empty() {
+                    self.on_detected(Traffic::Opaque);
+                }
+
                 let is_in_doubt = self.protocol.may_be_http() && !buffered.is_empty();
                 let action = if self.is_strict() { OnRequestLine::Reset } else { OnRequestLine::Watch };
                 let mut guard = if is_in_doubt { Guard::Undecided(Vec::new(), action) } else { Guard::Opaque };
@@ -76,13 +84,18 @@ impl Undetected {
                     return tunnel.relay(stream, buffered.freeze(), guard);
                 }
             }
-            Some(Err((mut observer, failure))) => observer.fail(failure.code, &failure),
-            None => {}
+            Err((mut observer, failure)) => observer.fail(failure.code, &failure),
         }
 
         // TCP has no other way to report an error.
         stream.abort();
         Stage::END
+    }
+
+    fn on_detected(&self, traffic: Traffic) {
+        if self.protocol == Protocol::Detect && self.to.called_address.is_none() {
+            self.context.state.discovery.tcp_calls.on_detected(&self.to, traffic, Instant::now().into_std());
+        }
     }
 
     /// Detects the protocol from the first bytes of the client or the server, whichever sends first. `None` if the

@@ -1,5 +1,7 @@
 //! Opaque TCP of local programs, and the streams for their UDP flows.
 
+mod client_data;
+
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,8 +13,8 @@ use crate::relay::{
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use rand::Rng;
-use starling_balancing::recovery::{AttemptFailure, CallKind, CallProfile, MeshView, Recovery, Step, limits};
-use starling_balancing::{Cluster, Deadline, Outcome, Pick, Versions};
+use starling_balancing::recovery::{AttemptFailure, CallKind, CallProfile, MeshView, Recovery, Step, WaitFor, limits};
+use starling_balancing::{Cluster, Deadline, Outcome, Pick, RetryPolicy, Versions};
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_http::stream::MAX_READ_SIZE;
@@ -21,6 +23,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, HeaderList, Priority, Protocol, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 
+pub(super) use self::client_data::ClientData;
 use crate::departures::WaitLimits;
 use crate::outbound::charges::may_be_charged;
 use crate::outbound::detect::guard::Guard;
@@ -42,7 +45,7 @@ pub(super) type Opened = Result<Tunnel, (RequestObserver, Failure)>;
 
 /// Opens a TCP stream or a UDP flow to an application of the service `to`.
 pub(super) async fn open(context: &Arc<Context>, caller: &Caller, to: &Destination, protocol: Protocol) -> Opened {
-    open_with(context, caller, to, protocol, false).await
+    open_for(context, caller, to, protocol, false, None).await
 }
 
 /// Like [`open`]. The serving node counts a speculative stream only once it is used.
@@ -52,6 +55,18 @@ pub(super) async fn open_with(
     to: &Destination,
     protocol: Protocol,
     is_speculative: bool,
+) -> Opened {
+    open_for(context, caller, to, protocol, is_speculative, None).await
+}
+
+/// Like [`open_with`]. `client_data` is `Some` if the client takes its connection for established, and may send already.
+pub(super) async fn open_for(
+    context: &Arc<Context>,
+    caller: &Caller,
+    to: &Destination,
+    protocol: Protocol,
+    is_speculative: bool,
+    client_data: Option<ClientData>,
 ) -> Opened {
     let drain_hold = context.state.drain_for(caller.is_outside).hold();
     let started = Instant::now();
@@ -85,7 +100,8 @@ pub(super) async fn open_with(
 
     let observe = if is_speculative { RequestObserver::tentative } else { RequestObserver::new };
     let mut observer = observe(telemetry, record, started);
-    let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol, started) };
+    let mut opener =
+        Opener { is_speculative, client_data, ..Opener::new(context, caller, to, &cluster, protocol, started) };
     if has_awaited_node {
         opener.recovery.on_node_awaited();
     }
@@ -131,6 +147,7 @@ pub(super) struct Opener {
     to: Destination,
     protocol: Protocol,
     is_speculative: bool,
+    client_data: Option<ClientData>,
     /// A quota may have charged an earlier attempt.
     is_charged: bool,
     /// The deadline that follows from the timeout of the route.
@@ -151,15 +168,7 @@ impl Opener {
         cluster.budget().on_request(now);
 
         let timeout = cluster.policy().timeout.unwrap_or(context.state.settings.load().defaults.timeout);
-        let call = CallProfile {
-            kind: if protocol == Protocol::Udp { CallKind::Flow } else { CallKind::Connection },
-            started,
-            session: session::of_request(context, caller, cluster.split_by(), HeaderList::EMPTY),
-            is_pinned: to.pin.is_some(),
-            priority: Priority::Normal,
-            failover: None,
-            awaits_program: false,
-        };
+        let call = call_profile(context, caller, to, cluster, protocol, started);
 
         Self {
             context: Arc::clone(context),
@@ -167,6 +176,7 @@ impl Opener {
             to: to.clone(),
             protocol,
             is_speculative: false,
+            client_data: None,
             is_charged: false,
             deadline: Deadline::undeclared(timeout, started),
             recovery: Recovery::new(call, cluster.policy().retry, now),
@@ -276,8 +286,33 @@ impl Opener {
             is_link_down: failure.is_link_down,
         };
         let source = self.caller.source_path().to_owned();
-        let step = self.recovering(cluster).on_failure(failed, &source);
+        let mut step = self.recovering(cluster).on_failure(failed, &source);
+
+        if matches!(step, Step::GiveUp(_)) && failure.code == ErrorCode::UpstreamConnect && self.has_data_to_deliver() {
+            tracing::debug!(service = %self.to.service, "the data of an accepted connection may wait for its program");
+            self.await_program(cluster);
+            step = self.recovering(cluster).on_failure(failed, &source);
+        }
         self.carry_out(step, cluster, Some(failure)).await
+    }
+
+    /// Whether a reset would drop data that the client takes for sent. A client that has sent nothing gets its error at its
+    /// first read or write, so it need not wait.
+    fn has_data_to_deliver(&mut self) -> bool {
+        // The client of one instance may know other addresses.
+        let call = self.recovery.call();
+        let may_wait = !call.is_pinned
+            && call.started.elapsed() < limits::RESTART
+            && self.recovery.retries().policy().allows_retries();
+        may_wait && self.client_data.take().is_some_and(|data| data.has_arrived())
+    }
+
+    /// Lets the connection wait for a program that is gone, as a request does. Its retries are used up.
+    fn await_program(&mut self, cluster: &Cluster) {
+        let started = self.recovery.call().started;
+        let call = call_profile(&self.context, &self.caller, &self.to, cluster, self.protocol, started);
+        let policy = RetryPolicy { retries: 0, spare_retries: 0, ..*self.recovery.retries().policy() };
+        self.recovery = Recovery::new(CallProfile { awaits_program: true, ..call }, policy, Instant::now());
     }
 
     /// Returns when the next attempt may start. `last`: the error of the last one.
@@ -287,6 +322,10 @@ impl Opener {
         cluster: &mut Arc<Cluster>,
         last: Option<Failure>,
     ) -> Result<(), Failure> {
+        let discovery = Arc::clone(&self.context.state.discovery);
+        let is_in_outage = matches!(step, Step::Wait(WaitFor::Outage, _));
+        let _outage_wait = if is_in_outage { discovery.tcp_calls.wait_in_outage(&self.to) } else { None };
+
         match self.recovering(cluster).wait(step).await {
             Step::GiveUp(error) => Err(final_failure(error, last)),
             _ => Ok(()),
@@ -350,11 +389,32 @@ impl Opener {
     }
 }
 
+fn call_profile(
+    context: &Context,
+    caller: &Caller,
+    to: &Destination,
+    cluster: &Cluster,
+    protocol: Protocol,
+    started: Instant,
+) -> CallProfile {
+    CallProfile {
+        kind: if protocol == Protocol::Udp { CallKind::Flow } else { CallKind::Connection },
+        started,
+        session: session::of_request(context, caller, cluster.split_by(), HeaderList::EMPTY),
+        is_pinned: to.pin.is_some(),
+        priority: Priority::Normal,
+        failover: None,
+        awaits_program: false,
+    }
+}
+
 /// Waits while all endpoints are cut off. Returns whether it has waited.
 async fn wait_out_outage(mesh: Mesh<'_>) -> Result<bool, Failure> {
     let state = &mesh.context.state;
-    let awaited = || {
+    let mut outage_wait = None;
+    let awaited = move || {
         let endpoint = mesh.cut_off_endpoint(Versions::All, Instant::now())?;
+        outage_wait.get_or_insert_with(|| state.discovery.tcp_calls.wait_in_outage(mesh.to));
 
         // A service whose nodes are all down has no cluster, so the timeout comes from the endpoint.
         let local = state.discovery.clusters.load().local_route(&endpoint.key.service).and_then(|route| route.timeout);

@@ -43,6 +43,7 @@ mod reload;
 mod resolvers;
 mod restart;
 mod route_cases;
+mod service_filter;
 mod shut_ports;
 mod socks5;
 mod syn_filter;

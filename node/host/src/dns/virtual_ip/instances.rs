@@ -48,10 +48,10 @@ impl VirtualIpTable {
         resolvable.map(|(name, vip)| (name.clone(), vip.address)).collect()
     }
 
-    /// Sets the one callback that runs when an instance has got an address, before any client learns it. It may only read
+    /// Sets the one callback that runs at the first lookup of a name, before the client learns its address. It may only read
     /// the table.
-    pub fn on_new_instance(&self, callback: impl Fn() + Send + Sync + 'static) {
-        self.on_new_instance.get_or_init(|| Box::new(callback));
+    pub fn on_first_lookup(&self, callback: impl Fn() + Send + Sync + 'static) {
+        self.on_first_lookup.get_or_init(|| Box::new(callback));
     }
 
     /// The default endpoint of each instance of a service.
@@ -100,7 +100,7 @@ impl VirtualIpTable {
 
         self.vips.store(Arc::new(vips));
         self.changed.notify_one();
-        if is_new && let Some(callback) = self.on_new_instance.get() {
+        if is_new && let Some(callback) = self.on_first_lookup.get() {
             callback();
         }
         self.address_of_name(name)

@@ -1,5 +1,6 @@
 //! Virtual IPs of services in a large mesh, which may have more services than addresses. Each gets one at its first lookup.
 
+use std::cmp::Reverse;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,10 +25,13 @@ impl VirtualIpTable {
     /// address is left.
     pub fn look_up(&self, service: &ServiceName, now: SystemTime) -> Option<Ipv4Addr> {
         let seconds = unix(now);
-        let is_noted =
-            |vip: &Vip| vip.absent_since.is_none() && seconds.abs_diff(vip.last_use()) < USE_INTERVAL.as_secs();
-        if self.vips.load().of_service.get(service).is_some_and(is_noted) || !self.is_offered(service) {
-            return self.resolve(service, now);
+        let is_offered = self.is_offered(service);
+        let is_noted = |vip: &Vip| {
+            (vip.absent_since.is_none() || !is_offered) && seconds.abs_diff(vip.last_use()) < USE_INTERVAL.as_secs()
+        };
+        let address = self.resolve(service, now);
+        if self.vips.load().of_service.get(service).is_some_and(is_noted) || (!is_offered && address.is_none()) {
+            return address;
         }
 
         let _turn = self.writing.lock();
@@ -45,12 +49,28 @@ impl VirtualIpTable {
         }
 
         let vip = vips.of_service.get_mut(service)?;
-        vip.absent_since = None;
+        let is_first = vip.last_use() == 0;
         vip.looked_up_at = Some(seconds);
+        if is_offered {
+            vip.absent_since = None;
+        }
 
         self.vips.store(Arc::new(vips));
         self.changed.notify_one();
+        if is_first && let Some(callback) = self.on_first_lookup.get() {
+            callback();
+        }
         self.address_of(service)
+    }
+
+    /// The services whose names resolve and were ever looked up, beginning with the latest lookup.
+    pub fn looked_up_services(&self, now: SystemTime) -> Vec<(ServiceName, Ipv4Addr)> {
+        let vips = self.vips.load();
+        let is_looked_up = |vip: &Vip| vip.last_use() > 0 && vip.is_resolvable(unix(now));
+
+        let mut services: Vec<_> = vips.of_service.iter().filter(|(_, vip)| is_looked_up(vip)).collect();
+        services.sort_by_key(|(_, vip)| Reverse(vip.last_use()));
+        services.into_iter().map(|(service, vip)| (service.clone(), vip.address)).collect()
     }
 }
 

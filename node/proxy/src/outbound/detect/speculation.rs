@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use starling_proto::{ErrorCode, Protocol};
 
-use crate::outbound::tcp::{self, Opened};
+use crate::outbound::tcp::{self, ClientData, Opened};
 use crate::outbound::{Caller, Context, Destination};
 use crate::pods::called_address::CalledAddress;
 use crate::relay::is_http_greeting;
@@ -37,11 +37,25 @@ pub(super) struct Speculation<'s> {
     opened: Option<Opened>,
     /// The serving node records a denial only for a stream that is not speculative.
     is_speculative: bool,
+    client_data: ClientData,
 }
 
 impl<'s> Speculation<'s> {
-    pub(super) const fn new(context: &'s Arc<Context>, caller: &'s Caller, to: &'s Destination) -> Self {
-        Self { context, caller, to, opening: None, opened: None, is_speculative: true }
+    pub(super) fn new(context: &'s Arc<Context>, caller: &'s Caller, to: &'s Destination) -> Self {
+        Self {
+            context,
+            caller,
+            to,
+            opening: None,
+            opened: None,
+            is_speculative: true,
+            client_data: ClientData::default(),
+        }
+    }
+
+    /// Tells the connection that is being opened whether its client has sent data.
+    pub(super) fn client_data(&self) -> ClientData {
+        self.client_data.clone()
     }
 
     /// Connects, and waits for the server's first bytes. The connection outlives a cancellation.
@@ -113,7 +127,10 @@ impl<'s> Speculation<'s> {
             let caller = self.caller.clone();
             let to = self.to.clone();
             let is_speculative = self.is_speculative;
-            Box::pin(async move { tcp::open_with(&context, &caller, &to, Protocol::Tcp, is_speculative).await })
+            let client_data = Some(self.client_data.clone());
+            Box::pin(
+                async move { tcp::open_for(&context, &caller, &to, Protocol::Tcp, is_speculative, client_data).await },
+            )
         });
 
         let opened = opening.await;
@@ -133,6 +150,12 @@ impl<'s> Speculation<'s> {
 
     /// The connection for a client that does not speak HTTP.
     pub(super) async fn into_tunnel(mut self) -> Opened {
+        // The program has refused while the client was silent. Its data has been accepted since, and may wait for the program.
+        let was_refused = matches!(&self.opened, Some(Err((_, failure))) if failure.code == ErrorCode::UpstreamConnect);
+        if was_refused && self.client_data.has_arrived() {
+            self.discard();
+        }
+
         self.commit().await;
         self.open().await;
         self.opened.take().expect("it was just opened")
