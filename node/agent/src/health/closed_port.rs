@@ -38,6 +38,12 @@ pub(super) async fn watch(
         if status.replace_closed(is_closed) != is_closed {
             registry.publish(&service, number).await;
         }
+
+        // Callers no longer connect to a closed port, so only probes can make its endpoint unhealthy. A container may have
+        // ports that it never opens, and that nobody calls.
+        if is_closed && (listener.is_some() || status.refused_connections() > 0) {
+            status.on_refused_probe();
+        }
         drop(status);
 
         tokio::time::sleep(PROBE_INTERVAL).await;

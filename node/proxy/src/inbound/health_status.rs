@@ -112,6 +112,11 @@ impl HealthStatus {
         self.is_closed.swap(is_closed, Relaxed)
     }
 
+    /// Counts a refused probe like a refused call.
+    pub fn on_refused_probe(&self) {
+        self.current.send_modify(|_| _ = self.refused_connections.fetch_add(1, Relaxed));
+    }
+
     /// Whether the last call, check or probe has not reached the program.
     pub fn may_be_closed(&self) -> bool {
         self.is_closed()

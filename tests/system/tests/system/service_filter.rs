@@ -70,6 +70,7 @@ fn first_connect_after_the_program_has_stopped_is_refused() {
 
     wait_for_verdict(&mesh, "syn_refuse", address);
     assert_eq!(connect(mesh.host(0), address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    wait_until(WAIT_TIMEOUT, "the endpoint is unhealthy, although no call has failed", || mesh.instances(0, "db") == 0);
 
     exchange(&open(mesh.host(0), address, &listen(mesh.host(1))));
 }
