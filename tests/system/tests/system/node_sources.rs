@@ -129,6 +129,8 @@ fn range_is_routed_without_any_setting_and_reaches_loopback_beside_all_captures(
 #[test]
 fn neighbour_cannot_reach_the_host_through_the_range() {
     let (mesh, _server) = start("sources-guard", 2);
+    // With capture, the neighbour would have the range itself.
+    capture(&mesh, 1, &["uninstall"]);
     let gateway = mesh.host(0).address().to_string();
     mesh.host(1).run("ip", ["route", "add", "247.0.0.0/8", "via", &gateway]).expect_success("the route");
     let connects = || mesh.host(1).run("nc", ["-nzw1", "247.0.0.1", "8001"]).status.success();

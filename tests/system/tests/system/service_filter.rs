@@ -14,7 +14,7 @@ const PORT: u16 = 5432;
 
 /// Returns after a first connection has reached the program.
 fn start(plan: MeshPlan, protocol: &str) -> (MeshOfHosts, SocketAddrV4, TcpListener) {
-    let mut mesh = plan.unprivileged().captured().prepare(|number, config| {
+    let mut mesh = plan.captured().prepare(|number, config| {
         config.set("mesh.outage_grace", "2m");
         if number == 1 {
             let ports = "web = { address = '127.0.0.1:8080', protocol = 'detect' }".parse::<toml::Table>().unwrap();
@@ -65,7 +65,7 @@ fn heal(mesh: &MeshOfHosts) {
 
 #[test]
 fn first_connect_after_the_program_has_stopped_is_refused() {
-    let (mesh, address, server) = start(MeshPlan::new("service-closed", 2), "tcp");
+    let (mesh, address, server) = start(MeshPlan::new("service-closed", 2).unprivileged(), "tcp");
     drop(server);
 
     wait_for_verdict(&mesh, "syn_refuse", address);
@@ -78,7 +78,7 @@ fn first_connect_after_the_program_has_stopped_is_refused() {
 /// The filter never learns that a `detect` port of a host is closed.
 #[test]
 fn data_that_was_accepted_for_a_stopped_program_is_delivered_when_it_returns() {
-    let (mut mesh, address, server) = start(MeshPlan::new("service-late", 2), "detect");
+    let (mut mesh, address, server) = start(MeshPlan::new("service-late", 2).unprivileged(), "detect");
     drop(server);
 
     connect(mesh.host(0), address).unwrap().write_all(b"line").unwrap();
@@ -92,7 +92,7 @@ fn data_that_was_accepted_for_a_stopped_program_is_delivered_when_it_returns() {
 #[test]
 fn connect_waits_in_an_outage_and_accepted_data_arrives_after_it() {
     for protocol in ["tcp", "detect"] {
-        let (mesh, address, server) = start(MeshPlan::new(&format!("service-{protocol}"), 2), protocol);
+        let (mesh, address, server) = start(MeshPlan::new(&format!("service-{protocol}"), 2).unprivileged(), protocol);
         let client = mesh.host(0);
 
         let mut early = connect(client, address).unwrap();
@@ -120,7 +120,7 @@ fn connect_waits_in_an_outage_and_accepted_data_arrives_after_it() {
 
 #[test]
 fn connect_is_refused_once_the_service_has_no_instance() {
-    let (mesh, address, _server) = start(MeshPlan::new("service-gone", 2), "tcp");
+    let (mesh, address, _server) = start(MeshPlan::new("service-gone", 2).unprivileged(), "tcp");
 
     cut_off(&mesh);
     wait_for_verdict(&mesh, "syn_drop", address);
