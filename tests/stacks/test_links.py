@@ -566,6 +566,24 @@ class TestFailures:
         with west.cut(match="meta l4proto tcp"), echo_connection(west, east) as connection:
             assert_echoes_much(connection)
 
+    def test_connect_waits_while_the_link_is_cut(self, west, east):
+        def times_out():
+            try:
+                with west.front.network(), socket.create_connection(address, 2) as connection:
+                    connection.sendall(b"x")
+            except TimeoutError:
+                return True
+            return False
+
+        with echo_connection(west, east) as connection:
+            address = connection.getpeername()
+        with east.cut():
+            until("connect() waits", times_out)
+        wait_for_link(west, east)
+
+        with echo_connection(west, east) as connection:
+            assert_echoes(connection)
+
     def test_cut_of_twenty_seconds_fails_no_request(self, west, east):
         with Load(east.front, ORDERS) as outward, Load(west.front, "orders.shop-at-east") as inward:
             with east.cut():

@@ -27,6 +27,7 @@ mod sets;
 mod source_port;
 mod syn_filter;
 mod table;
+mod unanswered_syns;
 mod virtual_ip_listeners;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,7 +215,7 @@ pub fn install(config: &CaptureConfig) -> Result<Report, CaptureError> {
         }
 
         // Calls may be waiting since a firewall reload removed the rules.
-        conntrack::redirect_unanswered(config.range.net());
+        unanswered_syns::redirect(config.range.net());
         Ok(skipped)
     })??;
 

@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::conntrack;
 use super::pod::{DirectMonitor, DirectReading, PodRules, PodSockets, Redirects};
 use super::table::Fingerprint;
+use super::unanswered_syns;
 use crate::netlink::netfilter::Netfilter;
 use crate::netns::Netns;
 
@@ -174,7 +174,7 @@ impl PodTable {
     fn redirect_early_calls(&self) {
         if matches!(self.kind, NamespaceKind::Container) {
             // The default is 0.0.0.0/0: calls to siblings are redirected too.
-            conntrack::redirect_unanswered(Ipv4Net::default());
+            unanswered_syns::redirect(Ipv4Net::default());
         }
     }
 

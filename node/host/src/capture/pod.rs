@@ -30,7 +30,7 @@ use super::range_filter::{self, Redirected};
 use super::ruleset::PRIORITY;
 use super::syn_filter::{self, SynFilter};
 use super::table::{Fingerprint, POD};
-use super::{CAPTURE_PORT, DNS_PORT, conntrack, early_calls, range_route};
+use super::{CAPTURE_PORT, DNS_PORT, early_calls, range_route, unanswered_syns};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
 use crate::marks::{POD_QUERY_ZONE, SOCKET_MARK};
@@ -80,7 +80,7 @@ impl PodRules {
         let fingerprint = self.load(&self.content(redirects, &tcp_dns, &self.inbound.admission_to_pod()))?;
 
         // Calls may be waiting since another program removed the rules.
-        conntrack::redirect_unanswered(self.range.net());
+        unanswered_syns::redirect(self.range.net());
         Ok(fingerprint)
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct Instruction {
 }
 
 impl Instruction {
-    fn encode(&self) -> Vec<u8> {
+    fn encode(self) -> Vec<u8> {
         [&self.code.to_ne_bytes()[..], &[self.skip_if_true, self.skip_if_false], &self.operand.to_ne_bytes()].concat()
     }
 }
@@ -57,7 +57,7 @@ impl LoopbackFilter {
         }
 
         let length = u16::try_from(program.len()).map_err(io::Error::other)?;
-        let instructions: Vec<u8> = program.iter().flat_map(Instruction::encode).collect();
+        let instructions: Vec<u8> = program.iter().copied().flat_map(Instruction::encode).collect();
         let options = [
             encode_attribute(TCA_BPF_OPS_LEN, &length.to_ne_bytes()),
             encode_attribute(TCA_BPF_OPS, &instructions),
