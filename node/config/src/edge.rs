@@ -54,9 +54,9 @@ keys! {
         });
         /// Proxies in front of this ingress, whose [forwarding headers](headers-and-errors.md#forwarding-headers) are kept.
         trusted: Vec<IpNet> = Type::new("list of IP addresses and networks", networks).or_empty();
-        /// The only forwarding headers that are kept from `trusted` addresses, such as `["X-Forwarded-For", "X-Forwarded-Proto"]`.
-        trusted_headers: Option<Vec<String>> = Type::new("list of strings", forwarding_headers).optional("all").check(|section, names| {
-            if names.is_some() && !section.is_set("trusted") {
+        /// The only forwarding headers that are kept from `trusted` addresses. List those that the proxies set: they pass on all others from their clients.
+        trusted_headers: Vec<String> = Type::new("list of strings", forwarding_headers).default("X-Forwarded-For, X-Forwarded-Proto").check(|section, _| {
+            if section.is_set("trusted_headers") && !section.is_set("trusted") {
                 section.report("trusted_headers", "needs trusted", TRUSTED_HINT);
             }
         });

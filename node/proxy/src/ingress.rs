@@ -29,8 +29,8 @@ pub struct Ingress {
     pub target: IngressTarget,
     /// Networks of proxies whose `X-Forwarded-*` headers are accepted.
     pub trusted_proxies: Vec<ipnet::IpNet>,
-    /// The only headers that are accepted from these proxies, in lower case; `None` for all.
-    pub trusted_headers: Option<Vec<String>>,
+    /// The only headers that are accepted from these proxies, in lower case.
+    pub trusted_headers: Vec<String>,
     /// The trusted proxies begin each connection with the PROXY protocol.
     pub has_proxy_protocol: bool,
     /// The path at which the ingress itself responds to health checks.
@@ -250,8 +250,7 @@ impl IngressConnection {
 
     /// Whether the peer may send this forwarding header, whose name is in lower case.
     pub(crate) fn trusts_header(&self, name: &str) -> bool {
-        let is_listed = |names: &Vec<String>| names.iter().any(|listed| listed == name);
-        self.is_trusted() && self.current().trusted_headers.as_ref().is_none_or(is_listed)
+        self.is_trusted() && self.current().trusted_headers.iter().any(|listed| listed == name)
     }
 
     fn remove_untrusted_headers(&self, headers: &mut HeaderList) {
@@ -309,10 +308,10 @@ mod tests {
     }
 
     fn connection(trusted: &[&str]) -> IngressConnection {
-        connection_with(trusted, None)
+        connection_with(trusted, ["x-forwarded-for", "x-forwarded-proto", "forwarded"].map(str::to_owned).into())
     }
 
-    fn connection_with(trusted: &[&str], trusted_headers: Option<Vec<String>>) -> IngressConnection {
+    fn connection_with(trusted: &[&str], trusted_headers: Vec<String>) -> IngressConnection {
         let trusted = trusted.iter().map(|net| net.parse().unwrap()).collect();
         let ingress = Ingress {
             tls: None,
@@ -397,7 +396,7 @@ mod tests {
             ("forwarded", "for=6.6.6.6"),
         ]);
 
-        let balancer = connection_with(&["10.0.0.0/8"], Some(listed.clone()));
+        let balancer = connection_with(&["10.0.0.0/8"], listed.clone());
         let mut headers = received.clone();
         balancer.set_forwarded_headers(&mut headers, Some(b"shop.example"));
         let expected = [
@@ -411,7 +410,7 @@ mod tests {
         assert!(balancer.reports_https(&received));
         assert!(!balancer.reports_https(&map(&[("forwarded", "proto=https")])));
         assert!(!balancer.trusts_header("baggage"));
-        assert!(!connection_with(&["192.0.2.0/24"], Some(listed)).trusts_header("x-forwarded-for"));
+        assert!(!connection_with(&["192.0.2.0/24"], listed).trusts_header("x-forwarded-for"));
     }
 
     #[test]

@@ -290,7 +290,7 @@ impl Routes {
             is_unreachable: &|_| false,
             key: Some(StickyKey::User(starling_balancing::KeyHash::of(b"alice"))),
             version: None,
-            is_idempotent: true,
+            is_safe: true,
             failed: None,
             now: self.now,
         };

@@ -239,7 +239,7 @@ mod tests {
             service: None,
             port: None,
             trusted: Vec::new(),
-            trusted_headers: None,
+            trusted_headers: Vec::new(),
             proxy_protocol: false,
             health_path: None,
             traceparent: None,

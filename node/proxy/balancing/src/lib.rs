@@ -69,7 +69,7 @@ pub use peak_ewma::{LATENCY_DECAY, MAX_PENALTY, MIN_PENALTY, PENALTY_DURATION};
 pub use retry_budget::{DEFAULT_RETRY_PERCENT, DownstreamRetryRate, MIN_RETRIES_PER_SECOND, RetryBudget};
 pub use retry_policy::{
     FailureCause, MAX_ATTEMPTS, MAX_BACKOFF, MIN_BACKOFF, NoRetryReason, RetryContext, RetryDecision, RetryPolicy,
-    is_idempotent, is_safe,
+    is_safe,
 };
 pub use retry_state::{FailedAttempt, RetryState};
 pub use route_policy::{RoutePolicy, SLOW_START, retry_on};

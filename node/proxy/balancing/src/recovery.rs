@@ -77,10 +77,8 @@ pub mod limits {
 pub enum CallKind {
     /// A request that may run twice at the same time, such as a GET.
     Safe,
-    /// A request that may run again once its attempt has certainly ended, such as a PUT.
-    Idempotent,
-    /// A request that must not run twice, such as a POST.
-    NonIdempotent,
+    /// A request that must not run twice, such as a POST or PUT.
+    Write,
     /// A safe request of a linked mesh. It may leave a lost host, but only its calling node sends it again.
     ForeignSafe,
     /// A TCP connection. It sends nothing until it is accepted.
@@ -93,23 +91,17 @@ impl CallKind {
     /// The kind of a request with this method.
     #[must_use]
     pub fn of_request(method: &str, policy: &RetryPolicy) -> Self {
-        if policy.may_run_twice(method) {
-            Self::Safe
-        } else if policy.is_repeatable_method(method) {
-            Self::Idempotent
-        } else {
-            Self::NonIdempotent
-        }
+        if policy.may_run_twice(method) { Self::Safe } else { Self::Write }
     }
 
     /// The kind of the same request at an exporting gateway, which repeats nothing that a program may have received.
     #[must_use]
     pub const fn for_foreign_caller(self) -> Self {
-        if matches!(self, Self::Safe) { Self::ForeignSafe } else { Self::NonIdempotent }
+        if matches!(self, Self::Safe) { Self::ForeignSafe } else { Self::Write }
     }
 
     const fn may_repeat(self) -> bool {
-        !matches!(self, Self::NonIdempotent | Self::ForeignSafe)
+        !matches!(self, Self::Write | Self::ForeignSafe)
     }
 
     const fn is_stream(self) -> bool {
@@ -153,8 +145,6 @@ pub struct AttemptFailure<'a> {
     pub cause: FailureCause,
     /// All that the client has sent can be sent again.
     pub can_replay: bool,
-    /// The request was sent to a host that may only be paused.
-    pub may_resume: bool,
     /// The endpoint is a gateway that has lost its link to another mesh, and expects it to return.
     pub is_link_down: bool,
 }
@@ -316,7 +306,7 @@ impl Recovery {
         now: Instant,
     ) -> Result<Pick, PickError> {
         // A call that can be retried is preferred to test an endpoint that has failed before.
-        let may_probe = self.call.kind != CallKind::NonIdempotent && self.allows_retries();
+        let may_probe = self.call.kind != CallKind::Write && self.allows_retries();
         let options = PickOptions { exclude: self.retries.excluded(), may_probe };
 
         let own = self.call.session.as_ref().and_then(|session| {
@@ -361,11 +351,6 @@ impl Recovery {
         at: &mut Situation<'_, impl MeshView>,
         rng: &mut impl Rng,
     ) -> Step {
-        // A PUT that a paused host completes after its retry would overwrite later writes.
-        if failure.may_resume && self.call.kind == CallKind::Idempotent {
-            self.call.kind = CallKind::NonIdempotent;
-        }
-
         let error = failure.cause.error();
         let is_network_error = error.is_some_and(is_caused_by_network);
         let is_unsent = self.call.kind.is_stream() || (failure.cause.is_unprocessed() && failure.can_replay);
@@ -615,8 +600,8 @@ impl Recovery {
         rng: &mut impl Rng,
     ) -> Option<State> {
         let is_first = self.retries.attempt_number() == 0;
-        let idempotent = self.call.kind.may_repeat();
-        let failed = FailedAttempt { endpoint, cause, idempotent, body_replayable: can_replay };
+        let repeatable = self.call.kind.may_repeat();
+        let failed = FailedAttempt { endpoint, cause, repeatable, body_replayable: can_replay };
         let decision = self.retries.on_failure(failed, at.cluster, self.deadline(at.deadline), rng, at.now);
         let RetryDecision::Retry { after, .. } = decision else { return None };
 

@@ -123,8 +123,8 @@ pub struct RetryContext {
     pub number: u32,
     /// Why the attempt failed.
     pub cause: FailureCause,
-    /// The request may be processed twice ([`is_idempotent`]).
-    pub idempotent: bool,
+    /// The request may be processed twice ([`RetryPolicy::may_run_twice`]).
+    pub repeatable: bool,
     /// The request body is buffered completely and can be sent again.
     pub body_replayable: bool,
     /// There is an endpoint that this request has not tried.
@@ -155,8 +155,8 @@ pub enum NoRetryReason {
     /// Every endpoint would respond the same, or nobody waits for the response.
     #[error("another try would end the same")]
     NotRetryable,
-    /// The request may have been processed, and its method is not idempotent.
-    #[error("the request may have been processed, and its method is not idempotent")]
+    /// The request may have been processed, and its method is not safe.
+    #[error("the request may have been processed, and its method is not safe")]
     MaybeProcessed,
     /// The request body was too large to buffer.
     #[error("the request's body was too large to be kept")]
@@ -176,7 +176,7 @@ pub enum NoRetryReason {
 }
 
 impl Default for RetryPolicy {
-    /// Two retries, of idempotent requests.
+    /// Two retries, of safe requests.
     fn default() -> Self {
         Self {
             retries: MAX_ATTEMPTS - 1,
@@ -205,15 +205,8 @@ impl RetryPolicy {
         }
     }
 
-    /// May a request with this method be processed twice: is it idempotent ([`is_idempotent`]),
-    /// or does the route declare all requests repeatable?
-    #[must_use]
-    pub fn is_repeatable_method(&self, method: &str) -> bool {
-        self.repeatable || is_idempotent(method)
-    }
-
-    /// May a request with this method be processed on two endpoints at the same time: is it safe
-    /// ([`is_safe`]), or does the route declare all requests repeatable?
+    /// Whether a request with this method may be processed twice: it is safe ([`is_safe`]), or the route declares all
+    /// requests repeatable.
     #[must_use]
     pub fn may_run_twice(&self, method: &str) -> bool {
         self.repeatable || is_safe(method)
@@ -233,7 +226,7 @@ impl RetryPolicy {
 
     /// Decides whether a failed attempt is retried. The retry budget is charged last, if everything else allows it.
     ///
-    /// - The request must be unprocessed ([`ErrorCode::processed`]) or idempotent.
+    /// - The request must be unprocessed ([`ErrorCode::processed`]) or repeatable.
     /// - The number of retries is limited by the policy.
     /// - The retry goes to another endpoint. If there is none, it goes to the same one if that is certainly not
     ///   processing the request any more.
@@ -281,7 +274,7 @@ impl RetryPolicy {
         let unprocessed = attempt.cause.is_unprocessed();
         if attempt.cause.is_final() {
             Some(NoRetryReason::NotRetryable)
-        } else if !unprocessed && !attempt.idempotent {
+        } else if !unprocessed && !attempt.repeatable {
             Some(NoRetryReason::MaybeProcessed)
         } else if !attempt.body_replayable {
             Some(NoRetryReason::BodyNotBuffered)
@@ -303,16 +296,11 @@ fn backoff(before: Duration, rng: &mut impl Rng) -> Duration {
     MIN_BACKOFF + ceiling.saturating_sub(MIN_BACKOFF).mul_f64(share)
 }
 
-/// Is the method idempotent (RFC 9110, section 9.2.2), so that the request may be sent twice? Case-sensitive; unknown
-/// methods are not idempotent.
+/// Whether the method is safe (RFC 9110, section 9.2.1), so that the request may be processed twice. Case-sensitive.
+///
+/// The RFC also permits repeating a PUT or DELETE. But the client would get the response to the second one, such as 412 or
+/// 404, and conclude that its request had no effect.
 #[inline]
-#[must_use]
-pub fn is_idempotent(method: &str) -> bool {
-    matches!(method, "GET" | "HEAD" | "PUT" | "DELETE" | "OPTIONS" | "TRACE")
-}
-
-/// Is the method safe (RFC 9110, section 9.2.1), so that the request may be processed on two endpoints at the same time?
-/// A second DELETE would get 404.
 #[must_use]
 pub fn is_safe(method: &str) -> bool {
     matches!(method, "GET" | "HEAD" | "OPTIONS" | "TRACE")
@@ -323,37 +311,35 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use super::{is_idempotent, is_safe};
     use crate::Timeline;
     use crate::testing::{epoch, rng};
 
     #[test]
-    fn only_methods_of_the_rfc_are_idempotent() {
-        for yes in ["GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"] {
-            assert!(is_idempotent(yes), "{yes}");
+    fn only_safe_methods_may_run_twice() {
+        let policy = RetryPolicy::default();
+
+        for method in ["GET", "HEAD", "OPTIONS", "TRACE"] {
+            assert!(policy.may_run_twice(method), "{method}");
         }
-        for no in ["POST", "PATCH", "CONNECT", "get", "PROPFIND", ""] {
-            assert!(!is_idempotent(no) && !is_safe(no), "{no}");
-        }
-        for changes in ["PUT", "DELETE"] {
-            assert!(!is_safe(changes), "{changes}");
+        for method in ["PUT", "DELETE", "POST", "PATCH", "CONNECT", "get", "PROPFIND", ""] {
+            assert!(!policy.may_run_twice(method), "{method}");
         }
     }
 
-    /// First attempt of an idempotent request, with three endpoints, that failed on a silent connection.
+    /// First attempt of a repeatable request, with three endpoints, that failed on a silent connection.
     const TRY: RetryContext = RetryContext {
         number: 0,
         cause: FailureCause::Error(ErrorCode::ConnectionSilent),
-        idempotent: true,
+        repeatable: true,
         body_replayable: true,
         has_alternative: true,
         backoff: Duration::ZERO,
         remaining: Duration::from_secs(10),
     };
 
-    /// The same, unprocessed and not idempotent.
+    /// The same, unprocessed and not repeatable.
     const UNPROCESSED: RetryContext =
-        RetryContext { cause: FailureCause::Error(ErrorCode::ConnectFailed), idempotent: false, ..TRY };
+        RetryContext { cause: FailureCause::Error(ErrorCode::ConnectFailed), repeatable: false, ..TRY };
 
     /// The application responded with an error status.
     const ANSWERED: RetryContext = RetryContext { cause: FailureCause::Response, ..TRY };
@@ -386,21 +372,21 @@ mod tests {
         let never = two.with_retries(0);
         let one = two.with_retries(1);
         for (name, policy, attempt, expected) in [
-            ("idempotent", one, TRY, AtOnce),
-            ("idempotent, second", one, RetryContext { number: 1, ..TRY }, Not(No::AttemptsExhausted)),
-            ("idempotent, second of two", two, RetryContext { number: 1, ..TRY }, AfterPause),
-            ("idempotent, third of two", two, RetryContext { number: 2, ..TRY }, Not(No::AttemptsExhausted)),
-            ("idempotent, nowhere else", one, RetryContext { has_alternative: false, ..TRY }, Not(No::NoOtherEndpoint)),
+            ("repeatable", one, TRY, AtOnce),
+            ("repeatable, second", one, RetryContext { number: 1, ..TRY }, Not(No::AttemptsExhausted)),
+            ("repeatable, second of two", two, RetryContext { number: 1, ..TRY }, AfterPause),
+            ("repeatable, third of two", two, RetryContext { number: 2, ..TRY }, Not(No::AttemptsExhausted)),
+            ("repeatable, nowhere else", one, RetryContext { has_alternative: false, ..TRY }, Not(No::NoOtherEndpoint)),
             (
-                "idempotent, nowhere else, its connection lost",
+                "repeatable, nowhere else, its connection lost",
                 one,
                 RetryContext { has_alternative: false, cause: FailureCause::Error(ErrorCode::ConnectionLost), ..TRY },
                 Same,
             ),
-            ("idempotent, body gone", one, RetryContext { body_replayable: false, ..TRY }, Not(No::BodyNotBuffered)),
-            ("idempotent, no time", one, RetryContext { remaining: Duration::ZERO, ..TRY }, Not(No::DeadlineTooClose)),
-            ("idempotent, no retries", never, TRY, Not(No::AttemptsExhausted)),
-            ("other method", one, RetryContext { idempotent: false, ..TRY }, Not(No::MaybeProcessed)),
+            ("repeatable, body gone", one, RetryContext { body_replayable: false, ..TRY }, Not(No::BodyNotBuffered)),
+            ("repeatable, no time", one, RetryContext { remaining: Duration::ZERO, ..TRY }, Not(No::DeadlineTooClose)),
+            ("repeatable, no retries", never, TRY, Not(No::AttemptsExhausted)),
+            ("other method", one, RetryContext { repeatable: false, ..TRY }, Not(No::MaybeProcessed)),
             ("answered that it failed", one, ANSWERED, AtOnce),
             (
                 "answered that it failed, second",
@@ -409,7 +395,7 @@ mod tests {
                 Not(No::AttemptsExhausted),
             ),
             ("answered that it failed, nowhere else", one, RetryContext { has_alternative: false, ..ANSWERED }, Same),
-            ("answered, other method", one, RetryContext { idempotent: false, ..ANSWERED }, Not(No::MaybeProcessed)),
+            ("answered, other method", one, RetryContext { repeatable: false, ..ANSWERED }, Not(No::MaybeProcessed)),
             ("unprocessed", one, UNPROCESSED, AtOnce),
             ("unprocessed, second", one, RetryContext { number: 1, ..UNPROCESSED }, Not(No::AttemptsExhausted)),
             ("unprocessed, second of two", two, RetryContext { number: 1, ..UNPROCESSED }, AfterPause),
@@ -443,10 +429,10 @@ mod tests {
     fn decision_for_each_error() {
         use ErrorCode as E;
         for error in ErrorCode::ALL {
-            let idempotent = judge(RetryPolicy::default(), &RetryContext { cause: FailureCause::Error(*error), ..TRY });
+            let repeatable = judge(RetryPolicy::default(), &RetryContext { cause: FailureCause::Error(*error), ..TRY });
             let other = judge(
                 RetryPolicy::default(),
-                &RetryContext { cause: FailureCause::Error(*error), idempotent: false, ..TRY },
+                &RetryContext { cause: FailureCause::Error(*error), repeatable: false, ..TRY },
             );
             let expected = match error {
                 E::BadRequest
@@ -472,7 +458,7 @@ mod tests {
                 | E::Overloaded => [Expect::AtOnce, Expect::AtOnce],
                 _ => [Expect::AtOnce, Expect::Not(NoRetryReason::MaybeProcessed)],
             };
-            assert_eq!([idempotent, other], expected, "{error}");
+            assert_eq!([repeatable, other], expected, "{error}");
         }
     }
 
@@ -495,7 +481,7 @@ mod tests {
         let policy = RetryPolicy { has_strict_budget: true, ..RetryPolicy::default() };
         let judge = |attempt| policy.decide(&attempt, &budget, &mut rng(1), now);
         for left in (0..10).rev() {
-            _ = judge(RetryContext { idempotent: false, ..TRY });
+            _ = judge(RetryContext { repeatable: false, ..TRY });
             _ = judge(RetryContext { remaining: Duration::ZERO, ..TRY });
             assert!(matches!(judge(TRY), RetryDecision::Retry { .. }));
             assert_eq!(budget.remaining(now), left);
@@ -516,10 +502,10 @@ mod tests {
     fn any_attempt() -> impl Strategy<Value = RetryContext> {
         let flags = (any::<bool>(), any::<bool>(), any::<bool>());
         let numbers = (0u32..5, 0..=ErrorCode::ALL.len(), 0u64..1_000, 0u64..20_000);
-        (flags, numbers).prop_map(|((idempotent, replayable, elsewhere), (number, error, pause, left))| RetryContext {
+        (flags, numbers).prop_map(|((repeatable, replayable, elsewhere), (number, error, pause, left))| RetryContext {
             number,
             cause: ErrorCode::ALL.get(error).map_or(FailureCause::Response, |error| FailureCause::Error(*error)),
-            idempotent,
+            repeatable,
             body_replayable: replayable,
             has_alternative: elsewhere,
             backoff: Duration::from_millis(pause),
@@ -529,8 +515,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_may_have_been_processed_is_never_sent_twice_unless_it_is_idempotent(attempt in any_attempt(), retries in 0u32..9) {
-            let attempt = RetryContext { idempotent: false, ..attempt };
+        fn what_may_have_been_processed_is_never_sent_twice_unless_it_is_repeatable(attempt in any_attempt(), retries in 0u32..9) {
+            let attempt = RetryContext { repeatable: false, ..attempt };
             let retried = !matches!(judge(RetryPolicy::default().with_retries(retries), &attempt), Expect::Not(_));
             let unprocessed = matches!(attempt.cause, FailureCause::Error(error) if error.processed() == Processed::No);
             prop_assert!(!retried || unprocessed);

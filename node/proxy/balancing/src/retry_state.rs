@@ -21,8 +21,8 @@ pub struct FailedAttempt<'a> {
     pub endpoint: &'a EndpointKey,
     /// Why the attempt failed.
     pub cause: FailureCause,
-    /// The request may be processed twice ([`RetryPolicy::is_repeatable_method`]).
-    pub idempotent: bool,
+    /// The request may be processed twice ([`RetryPolicy::may_run_twice`]).
+    pub repeatable: bool,
     /// The request body is buffered completely and can be sent again.
     pub body_replayable: bool,
 }
@@ -116,7 +116,7 @@ impl RetryState {
         let attempt = RetryContext {
             number: self.attempt_number,
             cause: failure.cause,
-            idempotent: failure.idempotent,
+            repeatable: failure.repeatable,
             body_replayable: failure.body_replayable,
             has_alternative: self.has_alternative_within(policy.retries, failure.endpoint, cluster),
             backoff: self.pause,
@@ -172,7 +172,7 @@ mod tests {
             let pick = cluster.pick(tries.excluded(), |_| false, &mut rng(7), now).unwrap();
             let key = pick.endpoint().key.clone();
             let failure =
-                FailedAttempt { endpoint: &key, cause: error.into(), idempotent: true, body_replayable: true };
+                FailedAttempt { endpoint: &key, cause: error.into(), repeatable: true, body_replayable: true };
             let verdict = tries.on_failure(failure, cluster, Deadline::default_from(now), &mut rng(9), now);
             pick.finish(Outcome::from_error(error), now);
             (verdict, key)
@@ -269,7 +269,7 @@ mod tests {
             let mut tries = RetryState::new(RetryPolicy::default());
             let key = &cluster.entries()[0].endpoint().key;
             let failure =
-                FailedAttempt { endpoint: key, cause: FailureCause::Response, idempotent: true, body_replayable: true };
+                FailedAttempt { endpoint: key, cause: FailureCause::Response, repeatable: true, body_replayable: true };
             let deadline = Deadline::declared(Duration::from_millis(left), now);
             let verdict = tries.on_failure(failure, &cluster, deadline, &mut rng(9), now);
             assert_eq!(

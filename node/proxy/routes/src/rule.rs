@@ -344,8 +344,8 @@ pub struct ChoiceOptions<'o> {
     pub key: Option<StickyKey>,
     /// The version that an earlier split of the call chain chose.
     pub version: Option<&'o [u8]>,
-    /// The method is idempotent.
-    pub is_idempotent: bool,
+    /// The method is safe, so the request may run twice.
+    pub is_safe: bool,
     /// Index of the backend at which the request has failed. That backend is the last resort.
     pub failed: Option<usize>,
     /// The current time.
@@ -803,7 +803,7 @@ impl Backend {
         outage.until = now;
 
         let cluster = half_open?;
-        let is_repeatable = options.is_idempotent || cluster.policy().retry.repeatable;
+        let is_repeatable = options.is_safe || cluster.policy().retry.repeatable;
         let interval = if is_repeatable { PROBE_INTERVAL } else { UNREPEATABLE_PROBE_INTERVAL };
         if now < outage.probed + interval {
             return None;

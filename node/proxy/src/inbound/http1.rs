@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::OptionFuture;
 use http::StatusCode;
-use starling_balancing::{ConcurrencyPermit, Outcome, is_idempotent};
+use starling_balancing::{ConcurrencyPermit, Outcome, is_safe};
 use starling_connection::{RecvHalf, SendHalf, StreamError};
 use starling_http::http1::{InvalidResponse, Piece, ReasonPhrase, RequestEncoder, ResponseHead};
 use starling_http::{Failure, headers};
@@ -58,7 +58,7 @@ pub(super) async fn exchange(
     };
 
     let context = &inbound.context;
-    let is_repeatable = str::from_utf8(&head.method).is_ok_and(is_idempotent);
+    let is_repeatable = str::from_utf8(&head.method).is_ok_and(is_safe);
     let sending =
         context.http1_pool.send(inbound.application(), &context.resolver, user, is_repeatable, writer, expected);
     let mut exchange = match inbound.connected(send, pin!(sending)).await {

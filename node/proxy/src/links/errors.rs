@@ -1,17 +1,20 @@
 //! Translates the errors beyond an importing gateway. Callers retry and fail over by the error code, and take each
 //! code to be about the gateway itself.
 
-use starling_balancing::{is_idempotent, is_safe};
 use starling_proto::ErrorCode;
 use starling_proto::error_code::Processed;
 
 /// The code for a request that was sent, and may still run in the other mesh.
 pub(crate) fn for_lost_request(method: &str, is_repeatable: bool) -> ErrorCode {
-    // After `ConnectionLost`, callers would repeat a PUT or DELETE that may still be running, so those get the final code
-    // `Deadline`. Other calls must not get it, because gRPC clients do not reconnect after that code.
-    let may_overtake_itself = is_idempotent(method) && !is_safe(method) && !is_repeatable;
+    // After `ConnectionLost`, a caller of 0.5.0 would repeat a PUT or DELETE that may still be running, so those get the
+    // final code `Deadline`. Other calls must not get it, because gRPC clients do not reconnect after that code.
+    let may_overtake_itself = matches!(method, "PUT" | "DELETE") && !is_repeatable;
     if may_overtake_itself { ErrorCode::Deadline } else { ErrorCode::ConnectionLost }
 }
+starling_proto::until_protocol!(
+    6,
+    "replace `for_lost_request` with `ConnectionLost`, and delete `Import::is_repeatable`"
+);
 
 /// Translates an error that the other mesh sent in place of a response. `if_lost`, from [`for_lost_request`], replaces the
 /// other codes after which the request may have been processed.

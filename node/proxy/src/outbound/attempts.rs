@@ -92,15 +92,15 @@ impl<'r> Attempts<'r> {
 
     fn on_failure(&mut self, result: &AttemptResult) -> Step {
         let request = self.request;
-        let (endpoint, cause, may_resume) = match result {
-            Ok(response) => (&response.pick.endpoint().key, FailureCause::Response, false),
-            Err(AttemptError { endpoint, failure, may_resume }) => {
+        let (endpoint, cause) = match result {
+            Ok(response) => (&response.pick.endpoint().key, FailureCause::Response),
+            Err(AttemptError { endpoint, failure }) => {
                 let is_cancelled = failure.code == ErrorCode::TryTimeout && request.retries_timeouts;
-                (endpoint, if is_cancelled { FailureCause::Cancelled } else { failure.code.into() }, *may_resume)
+                (endpoint, if is_cancelled { FailureCause::Cancelled } else { failure.code.into() })
             }
         };
         let is_link_down = result.as_ref().is_err_and(|error| error.failure.is_link_down);
-        let failure = AttemptFailure { endpoint, cause, can_replay: request.can_replay(), may_resume, is_link_down };
+        let failure = AttemptFailure { endpoint, cause, can_replay: request.can_replay(), is_link_down };
         self.recovering().on_failure(failure, request.head.source())
     }
 

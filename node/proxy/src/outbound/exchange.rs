@@ -281,12 +281,8 @@ impl<'r> Exchange<'r> {
 
     fn fail(&mut self, failure: Failure) -> AttemptError {
         let request = self.request;
-        let mut may_resume = false;
-        if let Stage::Sent(sent) = std::mem::replace(&mut self.stage, Stage::Ended) {
+        if let Stage::Sent(_) = std::mem::replace(&mut self.stage, Stage::Ended) {
             request.charges.on_failed(&failure);
-            // With a short grace period, the idle timeout can precede the suspension.
-            let connection = sent.recv.connection();
-            may_resume = connection.is_suspended() || connection.close_reason() == Some(CloseReason::TimedOut);
         }
         if self.attempt.is_hedge && failure.code == ErrorCode::Overloaded {
             request.context.state.telemetry.on_hedge_rejected();
@@ -300,7 +296,7 @@ impl<'r> Exchange<'r> {
         pick.finish(outcome, Instant::now());
 
         request.observer.lock().on_attempt_failed(&endpoint, failure.code);
-        AttemptError { endpoint: endpoint.key.clone(), failure, may_resume }
+        AttemptError { endpoint: endpoint.key.clone(), failure }
     }
 }
 
@@ -488,8 +484,6 @@ fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> 
 pub(super) struct AttemptError {
     pub(super) endpoint: EndpointKey,
     pub(super) failure: Failure,
-    /// The endpoint's node was unreachable, and may still process the request.
-    pub(super) may_resume: bool,
 }
 
 /// The response head of an attempt, and the streams for the rest. It is moved often, and therefore boxed.

@@ -17,7 +17,7 @@ use std::time::Instant;
 
 use http::{HeaderValue, Uri};
 use starling_balancing::recovery::{Failover, OtherBackend};
-use starling_balancing::{Availability, Cluster, Clusters, KeyHash, endpoint_tag, is_idempotent};
+use starling_balancing::{Availability, Cluster, Clusters, KeyHash, endpoint_tag, is_safe};
 use starling_http::error_response::ErrorFormat;
 use starling_http::{Failure, RequestHead};
 use starling_proto::{Endpoint, ErrorCode, Known, Protocol};
@@ -335,7 +335,7 @@ impl<'r> RoutedRequest<'r> {
             version: self
                 .version_of_session(clusters, parent_cluster, head, now)
                 .or_else(|| baggage::get(&head.headers, affinity?.as_bytes())),
-            is_idempotent: is_idempotent(head.method.as_str()),
+            is_safe: is_safe(head.method.as_str()),
             failed,
             now,
         };

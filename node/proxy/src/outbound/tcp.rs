@@ -282,7 +282,6 @@ impl Opener {
             endpoint: &endpoint.key,
             cause: failure.code.into(),
             can_replay: true,
-            may_resume: false,
             is_link_down: failure.is_link_down,
         };
         let source = self.caller.source_path().to_owned();

@@ -43,7 +43,7 @@ fn nodes_connect_over_quic_where_packets_have_1280_bytes() {
 fn traffic_moves_to_tcp_and_back_without_failed_requests() {
     let (mut fallback, report) = carrier::blocked_under_load();
     let mesh = &mut fallback.mesh;
-    assert_eq!(report.failed, 0, "idempotent requests are retried: {report}");
+    assert_eq!(report.failed, 0, "safe requests are retried: {report}");
     assert!(is_by_tcp(mesh, 0, "node-1"), "{}", mesh.json(0, &["status"]));
 
     let load = OpenLoop::new("http://127.0.0.1:9001/", RATE, Duration::from_secs(30)).start_on(mesh.host(0));

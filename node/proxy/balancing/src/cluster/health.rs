@@ -113,7 +113,7 @@ mod tests {
         let cluster = cluster_of((1..=3).map(|n| checked(n, n == 1)).collect(), now);
         let leader = endpoint("orders", 1).key;
         let failed =
-            FailedAttempt { endpoint: &leader, cause: FailureCause::Response, idempotent: true, body_replayable: true };
+            FailedAttempt { endpoint: &leader, cause: FailureCause::Response, repeatable: true, body_replayable: true };
 
         let mut state = RetryState::new(RetryPolicy::default());
         let decision = state.on_failure(failed, &cluster, Deadline::default_from(now), &mut rng(1), now);
@@ -148,7 +148,7 @@ mod tests {
         let cluster = cluster_of(vec![strict(1, true), strict(2, true)], now);
         let demoted = endpoint("orders", 1).key;
         let cause = ErrorCode::NotServedHere.into();
-        let failed = FailedAttempt { endpoint: &demoted, cause, idempotent: false, body_replayable: true };
+        let failed = FailedAttempt { endpoint: &demoted, cause, repeatable: false, body_replayable: true };
 
         for _ in 0..10_000 {
             let mut state = RetryState::new(RetryPolicy::default());

@@ -5,13 +5,13 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use starling_proto::testing::sample;
 
-use super::CallKind::{self, Connection, Flow, ForeignSafe, Idempotent, NonIdempotent, Safe};
+use super::CallKind::{self, Connection, Flow, ForeignSafe, Safe, Write};
 use super::world::Fault::{Crash, Demotion, Outage, Overload, Reboot, Restart, Unavailable};
 use super::world::{ALWAYS, End, Host, Millis, OUTAGE_GRACE, Scenario, Trace};
 use crate::testing::rng;
 
 const SEEDS: u64 = 14_000;
-const KINDS: [CallKind; 5] = [Safe, Idempotent, NonIdempotent, Connection, Flow];
+const KINDS: [CallKind; 4] = [Safe, Write, Connection, Flow];
 
 /// Runs a random scenario for each seed and kind of call.
 fn simulate(
@@ -63,24 +63,15 @@ fn every_wait_ends_by_its_deadline() {
 }
 
 #[test]
-fn post_never_runs_twice() {
-    simulate(&[NonIdempotent], chaos, |_, trace| trace.runs.len() + usize::from(trace.end == End::FailedOver) <= 1);
-}
-
-#[test]
-fn put_runs_again_only_after_its_last_run_has_ended() {
-    simulate(&[Idempotent], chaos, |_, trace| {
-        let failover = (trace.end == End::FailedOver).then_some(trace.time);
-        let later_starts = trace.runs.iter().skip(1).map(|(start, _)| *start).chain(failover);
-        trace.runs.iter().zip(later_starts).all(|((_, end), next_start)| *end <= next_start)
-    });
+fn write_never_runs_twice() {
+    simulate(&[Write], chaos, |_, trace| trace.runs.len() + usize::from(trace.end == End::FailedOver) <= 1);
 }
 
 #[test]
 fn only_safe_requests_overlap() {
     let impatient = |rng: &mut SmallRng| Scenario { try_timeout: Some(1 + duration(rng, 5_000)), ..chaos(rng) };
 
-    simulate(&[Idempotent, NonIdempotent, ForeignSafe], impatient, |_, trace| trace.parallel_attempts.is_empty());
+    simulate(&[Write, ForeignSafe], impatient, |_, trace| trace.parallel_attempts.is_empty());
     simulate(&[Safe], impatient, |scenario, trace| {
         trace.parallel_attempts.is_empty() || (scenario.can_replay && !scenario.has_session)
     });
@@ -120,5 +111,5 @@ fn call_succeeds_if_an_endpoint_recovers_within_its_wait() {
         Scenario { timeout, ..Scenario::new(hosts) }
     };
 
-    simulate(&[Safe, Idempotent, NonIdempotent, Connection], recovering, |_, trace| trace.end == End::Served(1));
+    simulate(&[Safe, Write, Connection], recovering, |_, trace| trace.end == End::Served(1));
 }

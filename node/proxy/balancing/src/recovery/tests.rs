@@ -5,7 +5,7 @@ use starling_proto::ErrorCode::{
     UpstreamReset,
 };
 
-use super::CallKind::{self, Connection as Tcp, Flow as Udp, Idempotent as Put, NonIdempotent as Post, Safe as Get};
+use super::CallKind::{self, Connection as Tcp, Flow as Udp, Safe as Get, Write as Post};
 use super::WaitFor;
 use super::world::End::{self, Failed, FailedOver, Served};
 use super::world::Fault::{
@@ -14,9 +14,9 @@ use super::world::Fault::{
 use super::world::{ALWAYS, Fault, GOSSIP, Host, Millis, Scenario, Trace};
 use crate::RetryPolicy;
 
-const ALL: &[CallKind] = &[Get, Put, Post, Tcp, Udp];
-const REQUESTS: &[CallKind] = &[Get, Put, Post];
-const ALL_BUT_UDP: &[CallKind] = &[Get, Put, Post, Tcp];
+const ALL: &[CallKind] = &[Get, Post, Tcp, Udp];
+const REQUESTS: &[CallKind] = &[Get, Post];
+const ALL_BUT_UDP: &[CallKind] = &[Get, Post, Tcp];
 
 /// A host whose fault began before the call, and which the catalog still lists.
 const fn until(fault: Fault, end: Millis) -> Host {
@@ -81,12 +81,12 @@ fn request_waits_for_a_program_that_has_just_gone() {
 #[test]
 fn program_fails_after_it_has_received_the_request() {
     check(&Scenario::new([in_flight(Crash), LATE]), &[(&[Post], Failed(UpstreamReset), 1)]);
-    check(&Scenario::new([until(Unavailable, 10)]), &[(&[Get, Put], Served(1), 0), (&[Post], End::Unavailable, 0)]);
+    check(&Scenario::new([until(Unavailable, 10)]), &[(&[Get], Served(1), 0), (&[Post], End::Unavailable, 0)]);
 }
 
 #[test]
 fn exporting_gateway_repeats_only_what_no_program_has_received() {
-    let foreign = &[Get, Put, Post].map(CallKind::for_foreign_caller);
+    let foreign = &[Get, Post].map(CallKind::for_foreign_caller);
 
     check(&Scenario::new([until(Crash, ALWAYS), Host::HEALTHY]), &[(foreign, Served(2), 0)]);
     check(&Scenario::new([in_flight(Crash), LATE]), &[(foreign, Failed(UpstreamReset), 1)]);
@@ -116,7 +116,7 @@ fn connection_to_one_instance_waits_for_its_agent_but_not_after_its_withdrawal()
 #[test]
 fn host_reboots() {
     let scenario = Scenario::new([Host::with(Reboot, 1_000, 1_100).taking(2_000)]);
-    check(&scenario, &[(&[Get, Put], Served(1), 3), (&[Post], Failed(ConnectionLost), 1)]);
+    check(&scenario, &[(&[Get], Served(1), 3), (&[Post], Failed(ConnectionLost), 1)]);
 }
 
 #[test]
@@ -133,8 +133,8 @@ fn only_host_is_cut_off() {
 fn host_is_cut_off_after_it_has_received_the_request() {
     let returning = Host { until: 20_000, ..in_flight(Outage) };
     check(&Scenario::new([returning]), &[(REQUESTS, Served(1), 20)]);
-    check(&Scenario::new([returning, LATE]), &[(&[Get], Served(2), 4), (&[Put, Post], Served(1), 20)]);
-    check(&Scenario::new([in_flight(Outage), LATE]), &[(&[Put, Post], Failed(ConnectionLost), 31)]);
+    check(&Scenario::new([returning, LATE]), &[(&[Get], Served(2), 4), (&[Post], Served(1), 20)]);
+    check(&Scenario::new([in_flight(Outage), LATE]), &[(&[Post], Failed(ConnectionLost), 31)]);
     check(&Scenario { timeout: Some(9_000), ..Scenario::new([returning]) }, &[(REQUESTS, Failed(Deadline), 9)]);
 }
 
@@ -150,7 +150,7 @@ fn safe_request_gets_a_parallel_attempt_as_soon_as_its_host_is_silent() {
     let scenario = Scenario::new([Host { until: 20_000, ..in_flight(Outage) }, Host::HEALTHY]);
 
     assert_eq!(begun_at_first(&scenario, Get), (1, Served(2), 1_210));
-    assert_eq!(begun_at_first(&scenario, Put), (0, Served(1), 20_000));
+    assert_eq!(begun_at_first(&scenario, Post), (0, Served(1), 20_000));
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn slow_request_gets_a_parallel_attempt_only_with_a_try_timeout() {
 
     assert_eq!(begun_at_first(&patient, Get), (0, Served(1), 8_000));
     assert_eq!(begun_at_first(&impatient, Get), (1, Served(2), 2_010));
-    assert_eq!(begun_at_first(&impatient, Put), (0, Served(1), 8_000));
+    assert_eq!(begun_at_first(&impatient, Post), (0, Served(1), 8_000));
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn rule_has_another_backend() {
     check(&routed(until(Overload, ALWAYS), 0), &[(REQUESTS, Failed(Overloaded), 0)]);
     check(&routed(until(Outage, ALWAYS), 7_500), &[(REQUESTS, FailedOver, 7)]);
     check(&routed(until(Restart, ALWAYS), 1_500), &[(REQUESTS, FailedOver, 1)]);
-    check(&routed(in_flight(Outage), 0), &[(&[Get], FailedOver, 2), (&[Put, Post], Failed(ConnectionLost), 31)]);
+    check(&routed(in_flight(Outage), 0), &[(&[Get], FailedOver, 2), (&[Post], Failed(ConnectionLost), 31)]);
 }
 
 #[test]

@@ -209,17 +209,15 @@ impl World<'_> {
                         Ok(pick) => pick,
                         Err(error) => return End::Failed(error.code()),
                     };
-                    let (endpoint, (cause, may_resume)) =
-                        match self.round(pick, &mut recovery, &mut cluster, deadline, rng) {
-                            RoundEnd::Over(end) => return end,
-                            RoundEnd::Failed(endpoint, failure) => (endpoint, failure),
-                        };
+                    let (endpoint, cause) = match self.round(pick, &mut recovery, &mut cluster, deadline, rng) {
+                        RoundEnd::Over(end) => return end,
+                        RoundEnd::Failed(endpoint, failure) => (endpoint, failure),
+                    };
                     last = cause.error();
 
                     let can_replay = scenario.can_replay || kind.is_stream();
                     let is_link_down = scenario.hosts[node(&endpoint) - 1].has(Fault::LinkOutage, 0, self.trace.time);
-                    let failure =
-                        AttemptFailure { endpoint: &endpoint.key, cause, can_replay, may_resume, is_link_down };
+                    let failure = AttemptFailure { endpoint: &endpoint.key, cause, can_replay, is_link_down };
                     recovery.on_failure(failure, &mut self.situation(&mut cluster, deadline), rng)
                 }
                 Step::Wait(reason, until) => {

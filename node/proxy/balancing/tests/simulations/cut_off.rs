@@ -53,14 +53,14 @@ struct Mesh {
     rng: SmallRng,
     cut: Option<Instant>,
     cut_host: NodeId,
-    method_is_idempotent: bool,
+    method_is_repeatable: bool,
     under_way: BTreeMap<usize, Try>,
     events: BinaryHeap<Reverse<(Instant, usize)>>,
     report: Report,
 }
 
 impl Mesh {
-    fn new(hosts: u8, start: Instant, method_is_idempotent: bool) -> Self {
+    fn new(hosts: u8, start: Instant, method_is_repeatable: bool) -> Self {
         let endpoints: Arc<[Endpoint]> = (1..=hosts).map(|n| endpoint("orders", n)).collect();
         let clusters = Clusters::new(start).rebuild(&BTreeMap::from([(orders(), endpoints)]), start);
         Self {
@@ -68,7 +68,7 @@ impl Mesh {
             rng: SmallRng::seed_from_u64(42),
             cut: None,
             cut_host: NodeId::from_bytes([1; 16]),
-            method_is_idempotent,
+            method_is_repeatable,
             under_way: BTreeMap::new(),
             events: BinaryHeap::new(),
             report: Report::default(),
@@ -107,7 +107,7 @@ impl Mesh {
         let failure = FailedAttempt {
             endpoint: &key,
             cause: error.into(),
-            idempotent: self.method_is_idempotent,
+            repeatable: self.method_is_repeatable,
             body_replayable: true,
         };
         match tries.on_failure(failure, &self.cluster, Deadline::default_from(asked), &mut self.rng, now) {

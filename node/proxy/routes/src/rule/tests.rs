@@ -54,7 +54,7 @@ impl Mesh {
             is_unreachable: &|_| false,
             key: None,
             version: None,
-            is_idempotent: true,
+            is_safe: true,
             failed: None,
             now: self.now,
         };
@@ -153,7 +153,7 @@ fn backend_with_open_circuit_breakers_gets_only_probes() {
     assert_eq!(failures.count(), 5);
     mesh.now += Duration::from_secs(2);
     let post = |options: &mut ChoiceOptions<'_>| {
-        (options.key, options.is_idempotent) = (Some(StickyKey::User(KeyHash::of(b"alice"))), false);
+        (options.key, options.is_safe) = (Some(StickyKey::User(KeyHash::of(b"alice"))), false);
     };
     assert_eq!(mesh.try_choose(&route, post).unwrap().index, 0, "a probe that fails could not be repeated");
     let probe = mesh.of_user(&route, "alice");

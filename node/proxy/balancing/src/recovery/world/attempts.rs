@@ -15,17 +15,14 @@ use crate::{Cluster, Deadline, FailureCause, Outcome, Pick};
 
 const MAX_DIAL_TIME: Duration = Duration::from_secs(3);
 
-/// The cause of a failed attempt, and whether its host may resume it.
-type Failed = (FailureCause, bool);
-
-fn failed(error: ErrorCode) -> Result<(), Failed> {
-    Err((error.into(), false))
+fn failed(error: ErrorCode) -> Result<(), FailureCause> {
+    Err(error.into())
 }
 
 pub(super) enum RoundEnd {
     /// The call is over.
     Over(End),
-    Failed(Arc<Endpoint>, Failed),
+    Failed(Arc<Endpoint>, FailureCause),
 }
 
 struct Attempt {
@@ -37,7 +34,7 @@ struct Attempt {
     sent: Option<Millis>,
     /// When and how it ends, unless something intervenes.
     end: Millis,
-    result: Result<(), Failed>,
+    result: Result<(), FailureCause>,
     /// When it has last looked at its silent connection, and when it wants to again.
     watched: Option<Millis>,
     watch_at: Option<Millis>,
@@ -62,7 +59,7 @@ impl World<'_> {
         let mut round =
             Round::new(recovery, &first, Timers::start(recovery, cluster, deadline, || request, self.now()));
         let mut running = vec![self.start(first, recovery, cluster, deadline)];
-        let mut failure: Option<(Arc<Endpoint>, Failed)> = None;
+        let mut failure: Option<(Arc<Endpoint>, FailureCause)> = None;
 
         for _ in 0..MAX_STEPS {
             let time = self.trace.time;
@@ -71,13 +68,13 @@ impl World<'_> {
             let event = if let Some(index) = running.iter().position(|attempt| attempt.end <= time) {
                 let Attempt { number, pick, result, .. } = running.swap_remove(index);
                 let endpoint = Arc::clone(pick.endpoint());
-                let Err((cause, may_resume)) = result else { return RoundEnd::Over(End::Served(node(&endpoint))) };
+                let Err(cause) = result else { return RoundEnd::Over(End::Served(node(&endpoint))) };
 
                 let outcome = cause.error().map_or(Outcome::Failure, |error| pick.outcome_of(error));
                 pick.finish(outcome, self.now());
 
-                let earlier_response = failure.filter(|(_, (cause, _))| *cause == FailureCause::Response);
-                failure = earlier_response.or(Some((endpoint, (cause, may_resume))));
+                let earlier_response = failure.filter(|(_, cause)| *cause == FailureCause::Response);
+                failure = earlier_response.or(Some((endpoint, cause)));
                 if cause.error().is_some() {
                     RoundEvent::Failed(number)
                 } else {
@@ -138,7 +135,7 @@ impl World<'_> {
             _ if is_stream => (time, Ok(())),
             Some(Fault::Unavailable) => {
                 self.trace.runs.push((time, time));
-                (time, Err((FailureCause::Response, false)))
+                (time, Err(FailureCause::Response))
             }
             Some(Fault::Outage) | None => {
                 sent = Some(time);
@@ -152,7 +149,7 @@ impl World<'_> {
     }
 
     /// The end of a request that a program gets at the time `sent`.
-    fn process(&mut self, host: Host, sent: Millis, deadline: Deadline) -> (Millis, Result<(), Failed>) {
+    fn process(&mut self, host: Host, sent: Millis, deadline: Deadline) -> (Millis, Result<(), FailureCause>) {
         let is_hit = host.from < sent + host.latency && sent < host.until;
         let (end, result) = match host.fault {
             Fault::Crash if is_hit => (host.from, failed(ErrorCode::UpstreamReset)),
@@ -184,7 +181,7 @@ impl World<'_> {
             }
             _ => {
                 attempt.end = time;
-                attempt.result = Err((ErrorCode::ConnectionLost.into(), is_suspended));
+                attempt.result = failed(ErrorCode::ConnectionLost);
                 false
             }
         }
