@@ -32,7 +32,8 @@ fi
 systemctl daemon-reload
 if systemctl --quiet is-active starling.service; then
 	if ! errors=$(can_restart); then
-		printf '%s\n' "$errors" "starling: THE OLD VERSION IS STILL RUNNING, because the new one could not start." \
+		printf '%s\n' "$errors" "starling: THE OLD VERSION IS STILL RUNNING, because the new one could not start, or would refuse calls." \
+			"starling: the next start, as after a reboot, runs the new one with its defaults." \
 			"starling: fix these errors, and then run: /usr/share/starling/activate.sh upgrade" >&2
 		exit 1
 	fi

@@ -190,7 +190,7 @@ def test_image_joins_and_calls_without_root_and_read_only(a, site, network):
 
     switch.ip(f"route add default via {a.address}")
     try:
-        switch.run(*podman, "--detach", "--name=image", f"--env=STARLING_JOIN={site.token('container')}", image)
+        switch.run(*podman, "--detach", "--name=image", "--env=STARLING_PROXY_HTTP=127.0.0.1:4140", f"--env=STARLING_JOIN={site.token('container')}", image)
         wait_for_member(a, "container")
         until("a call passes the container", lambda: switch.run("curl", "-sf", "--proxy", "http://127.0.0.1:4140", "http://orders.mesh/"), CommandFailed)
     finally:

@@ -111,7 +111,6 @@ start_database() {
   if [ "$(id -u)" = 0 ]; then chown postgres "$work/db" "$work/password"; fi
   (cd / && as_database initdb --pgdata="$work/db" --username=shop --pwfile="$work/password" --auth=scram-sha-256 --no-sync \
     --locale=C --encoding=UTF8) >"$work/initdb.log" 2>&1 || fail "initdb failed"
-  echo "host all all 127.0.0.6/32 scram-sha-256" >>"$work/db/pg_hba.conf" # the source_address of the agent
   start db as_database postgres -D "$work/db" -c listen_addresses="$c" -c unix_socket_directories='' -c fsync=off
   until_so "PostgreSQL answers" pg_isready --username=shop --dbname=postgres --host="$c"
   psql --quiet --host="$c" --username=shop --dbname=postgres --command='CREATE DATABASE shop'
@@ -140,7 +139,6 @@ done
 # Each program is told where others are by variables. It could as well be told http://catalog.shop.mesh, where a host has
 # the capture installed; what the variables name here are the [[listener]]s of its host.
 export PGPASSWORD=$(head -c 16 /dev/urandom | od -An -tx1 | tr -d ' \n')
-# Without a password, Redis would serve only 127.0.0.1.
 redis_password=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ')
 (umask 077 && echo "requirepass $redis_password" >"$work/redis.conf")
 start redis redis-server "$work/redis.conf" --bind "$c" --port 6379 --save '' --dir "$work"

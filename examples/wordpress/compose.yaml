@@ -14,7 +14,6 @@ services:
     labels:
       starling.enable: "true"
       starling.protocol: tcp
-      starling.private: "true"
 
   wordpress:
     image: wordpress

@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 from engines import install_engines
+from mesh import STARLING
 from testnet import CommandFailed, until
 
 # The privileges of the package's units.
@@ -27,8 +28,8 @@ def start_agent(host):
     until(f"the agent of {host.name} responds", lambda: host.run("starling", "status"), CommandFailed)
 
 
-def add_host(mesh, name, engine_type, search_path, services=("shop/*",)):
-    host = mesh.add(name, services)
+def add_host(mesh, name, engine_type, search_path, services=("shop/*",), binary=STARLING):
+    host = mesh.add(name, services, binary=binary)
     host.run("starling", "capture", "uninstall")
     host.write("/etc/starling/conf.d/range.toml", 'dns.vip_range = "240.77.0.0/16"')
     host.run("install", "-d", "-o", "nobody", "/var/lib/starling", "/run/starling")

@@ -11,7 +11,7 @@ GREEN_PORT = 8082
 
 
 def register(instance, port):
-    return f"starling register web --instance {instance} --address 127.0.0.1:{port} --source-address 127.0.0.6 --port 80 --health /healthz".split()
+    return f"starling register web --instance {instance} --address 127.0.0.1:{port} --port 80 --health /healthz".split()
 
 
 def client(keep_alive):

@@ -9,6 +9,7 @@ from mesh import Mesh
 from testnet import until
 
 ENABLED = {"enable": "true"}
+OPEN = ENABLED | {"private": "false"}
 EXPOSED = "--expose=8080"
 FRONT = "shop_default"
 # The DNS server of the LAN. It knows no name, and says so at once.
@@ -125,10 +126,12 @@ def test_internal_network_stays_private_to_its_project_until_a_policy_allows_mor
     a, b = mesh.engines
     a.run("network", "create", "--internal", "shop_back")
     a.start_service("sessions.shop", ENABLED, "shop_back", EXPOSED, script=server("secret"))
-    b.start_service("web.blog", ENABLED, FRONT, EXPOSED, script=server("posts"))
+    b.run("network", "create", "--internal", "shop_back")
+    b.run("network", "connect", "shop_back", "shop-app-1")
+    b.start_service("web.blog", OPEN, FRONT, EXPOSED, script=server("posts"))
 
     expect(b, "shop-app-1", "sessions.shop.mesh", "secret")
-    expect(a, "shop-sessions-1", "cache.shop.mesh", "cached")
+    expect(a, "shop-sessions-1", "cache.shop.mesh", "403")
     expect(b, "blog-web-1", "sessions.shop.mesh", "403")
     expect(a, "shop-sessions-1", "web.blog.mesh", "403")
     assert "is private to its namespace" in a.host.run("curl", "--silent", "--data", "x", "http://sessions.shop.mesh:8080/")
@@ -140,13 +143,50 @@ def test_internal_network_stays_private_to_its_project_until_a_policy_allows_mor
     expect(a, "shop-sessions-1", "web.blog.mesh", "posts")
 
 
+def test_container_is_private_to_its_project_by_default(mesh):
+    a, b = mesh.engines
+    b.run("network", "create", "blog_default")
+    b.start_service("stranger.blog", ENABLED, "blog_default", script="exec sleep 3600")
+
+    expect(b, "shop-app-1", "cache.shop.mesh", "cached")
+    expect(b, "blog-stranger-1", "cache.shop.mesh", "403")
+    assert "starling.private" in a.host.run("curl", "--silent", "http://cache.shop.mesh:8080/")
+
+
+def test_container_of_another_project_in_the_same_network_keeps_its_access(mesh):
+    """A reverse proxy that several projects share."""
+    a, b = mesh.engines
+    for engine in a, b:
+        engine.start_service("proxy.blog", ENABLED, FRONT, script="exec sleep 3600")
+
+    expect(a, "blog-proxy-1", "cache.shop.mesh", "cached")
+    expect(a, "blog-proxy-1", "cache", "cached")
+    expect(b, "blog-proxy-1", "cache.shop.mesh", "403")
+
+
+def test_separate_networks_of_a_project_stay_separate(mesh):
+    a, b = mesh.engines
+    for engine in a, b:
+        engine.run("network", "create", "shop_data")
+    a.start_service("vault.shop", ENABLED, "shop_data", EXPOSED, script=server("vault"))
+    expect(b, "shop-app-1", "vault.shop.mesh", "403")
+
+    request = r"printf 'GET / HTTP/1.0\r\n\r\n'; sleep 2"
+    assert "share no network" in b.run("exec", "shop-app-1", "sh", "-c", f"({request}) | nc vault.shop.mesh 8080")
+
+    b.run("network", "connect", "shop_data", "shop-app-1")
+    expect(b, "shop-app-1", "vault.shop.mesh", "vault")
+
+
 # Podman has no such option.
 @pytest.mark.parametrize("mesh", [Docker], indirect=True)
 def test_network_without_calls_between_containers_stays_so(mesh):
     a = mesh.engines[0]
     a.run("network", "create", "--opt=com.docker.network.bridge.enable_icc=false", "shop_apart")
     a.start_service("tenant.shop", ENABLED, "shop_apart", EXPOSED, script=server("tenant"))
-    expect(a, "shop-tenant-1", "cache.shop.mesh", "cached")
+    a.start_service("status.shop", OPEN, FRONT, EXPOSED, script=server("open"))
+    expect(a, "shop-tenant-1", "status.shop.mesh", "open")
+    expect(a, "shop-tenant-1", "cache.shop.mesh", "403")
     assert instances(a.host, "tenant.shop") == {}
     until("check names the cause", lambda: any("enable_icc=false" in report["found"] for report in a.host.findings("containers")))
 

@@ -15,6 +15,7 @@ ORDERS = "http://orders.shop.mesh/"
 NETWORK = "--network=shop_default"
 SERVER = "mkdir /www; hostname >/www/index.html; exec httpd -f -p 8080 -h /www"
 ENABLED = {"enable": "true"}
+OPEN = ENABLED | {"private": "false"}
 # Seconds. The guide promises two; the rest is for busy machines.
 REPAIR_TIMEOUT = 30
 IMITATE_AGENT = "s = socket.socket(); s.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 255); s.connect((sys.argv[1], 8080))"
@@ -82,7 +83,7 @@ def test_containers_of_two_hosts_call_each_other_without_published_ports(mesh):
     for engine in mesh.engines:
         wait_for_capture(engine, "shop-web-1")
         until("both instances serve", lambda engine=engine: responders(engine) == servers)
-        assert engine.host.run("curl", "-sf", ORDERS).strip() in servers
+        assert "is private" in engine.host.run("curl", "--silent", ORDERS)
         assert problems(engine.host) == ""
     assert set(instances(mesh["a"], "orders.shop")) == {"shop-orders-1-a", "shop-orders-1-b"}
 
@@ -172,7 +173,7 @@ def test_restarts_of_agent_connector_and_engine_fail_no_request(mesh):
 
 def test_only_instance_serves_through_a_restart_of_its_agent(mesh):
     first, second = mesh.engines
-    second.start_container("single", {**ENABLED, "service": "single.shop", "port": "80:8080"}, NETWORK, script=SERVER)
+    second.start_container("single", {**OPEN, "service": "single.shop", "port": "80:8080"}, NETWORK, script=SERVER)
     mesh["a"].wait_for_endpoints("single.shop", 1)
 
     with Repeating(lambda: first.get("shop-web-1", "http://single.shop.mesh/"), 0.01) as client:
@@ -190,7 +191,7 @@ def test_container_on_two_networks_is_reached_after_each_change(mesh):
     for change in (["network", "connect", "back", "single"], ["restart", "--time=0", "single"], ["network", "disconnect", "shop_default", "single"]):
         second.run(*change)
         until(f"it serves after {change}", lambda: first.get("shop-web-1", "http://single.shop.mesh/") == second.hostname("single"))
-        wait_for_capture(second, "single")
+        until("it calls the mesh", lambda: second.get("single", "http://single.shop.mesh/") == second.hostname("single"))
 
 
 def test_container_killed_while_the_connector_is_down_leaves_no_endpoint(mesh):
@@ -257,7 +258,7 @@ def test_container_is_starting_and_the_last_resort_until_its_check_passes(mesh):
 
 def test_label_keeps_each_session_at_its_container(mesh):
     host = mesh["a"]
-    labels = {**ENABLED, "service": "cart.shop", "port": "80:8080", "split-by": "header:x-user,cookie:sid"}
+    labels = {**OPEN, "service": "cart.shop", "port": "80:8080", "split-by": "header:x-user,cookie:sid"}
     page = r'#!/bin/sh\n[ -n "$HTTP_COOKIE" ] || echo "Set-Cookie: sid=$RANDOM$$; Path=/"\necho\nhostname\n'
     script = f"mkdir -p /www/cgi-bin; printf '{page}' >/www/cgi-bin/cart; chmod +x /www/cgi-bin/cart; exec httpd -f -p 8080 -h /www"
 
@@ -337,7 +338,9 @@ def test_policy_tells_two_containers_of_one_host_apart_and_shuts_the_port(mesh):
     until("the port is shut", lambda: "refused" in engine.get("outsider", direct))
     assert "refused" in failure_on(host, "urllib.request.urlopen(sys.argv[1])", direct)
     assert "refused" in failure_on(host, IMITATE_AGENT, address)
-    assert host.run("sh", "-c", f"curl -sf --noproxy '' --proxy 127.0.0.1:4140 {direct} || true") == ""
+    host.write("/etc/starling/conf.d/proxy.toml", 'proxy.http = "127.0.0.1:4140"')
+    host.run("starling", "reload")
+    assert host.run("curl", "--silent", "--noproxy", "", "--proxy", "127.0.0.1:4140", direct).startswith('{"error"')
     for url in (ORDERS, direct):
         assert engine.get("shop-web-1", url).isalnum()
         assert "403" in engine.get("slow", url)

@@ -31,7 +31,6 @@ defaults
 listen site
     {lines}
 """
-TRUSTED_HEADERS = 'trusted_headers = ["X-Forwarded-For", "X-Forwarded-Proto"]'
 HTTP_MODE = [
     "mode http",
     "option httpchk GET /.health",
@@ -86,19 +85,19 @@ def assert_real_client_is_seen(mesh, suffix=""):
 
 @pytest.mark.parametrize("server", ["80 check", "443 check ssl verify none"], ids=["plain", "tls-without-sni"])
 def test_http_mode(mesh, server):
-    set_keys(mesh, TRUSTED_HEADERS)
+    set_keys(mesh, "")
     start_haproxy(mesh, "bind :443 ssl crt /run/site.pem", "bind :80", *HTTP_MODE, f"server a {mesh['a'].address}:{server}")
 
     assert_real_client_is_seen(mesh, suffix=f", {mesh.balancer.address}")
     assert mesh.balancer.run("curl", "--insecure", "--fail", f"https://{mesh['a'].address}/.health").strip() == "ok"
 
 
-def test_all_forwarding_headers_are_kept_without_trusted_headers(mesh):
-    set_keys(mesh, "")
+def test_further_forwarding_header_is_kept_if_it_is_listed(mesh):
+    set_keys(mesh, 'trusted_headers = ["X-Forwarded-For", "X-Forwarded-Proto", "X-Real-IP"]')
     start_haproxy(mesh, "bind :443 ssl crt /run/site.pem", *HTTP_MODE, f"server a {mesh['a'].address}:80")
 
     seen = until("HAProxy serves", lambda: client_of(mesh, mesh.balancer, "https"))
-    assert seen.count("forged") == len(FORGED_NAMES) - 2
+    assert seen.count("forged") == 1
 
 
 def test_plain_http_is_redirected_unless_the_load_balancer_reports_https(mesh):

@@ -112,12 +112,7 @@ fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
         for (service, next) in calls {
             let address = free_address(ip)?;
             let listener = free_address(ip)?;
-            config
-                .service(service, &address.to_string())
-                .protocol("http")
-                .port(80)
-                .set("source_address", "127.0.0.6")
-                .set("traceparent", "start");
+            config.service(service, &address.to_string()).protocol("http").port(80).set("traceparent", "start");
             if let Some(next) = next {
                 config.listener(&listener.to_string(), next);
             }

@@ -14,7 +14,7 @@ either_agent = pytest.mark.parametrize("side", ["client", "server"])
 PORT = 7000
 TAKEN_PORT = 7001
 # The grace period is longer than any wait of a test, so no expected reset is due to its end.
-COMMON = 'outage_grace = "10m"\n[defaults]\ndrain_timeout = "2s"\n'
+COMMON = 'outage_grace = "10m"\n[defaults]\ndrain_timeout = "2s"\nsource_address = "per-node"\n'
 SERVICE = "".join(f'[[service]]\nname = "{name}"\naddress = "127.0.0.1:{PORT}"\nprotocol = "{protocol}"\n' for name, protocol in [("db", "tcp"), ("events", "http")])
 BROKEN = "/etc/starling/conf.d/broken.toml"
 CHUNK = b"1\r\nx\r\n"
@@ -222,6 +222,23 @@ def test_connection_and_stream_survive_a_rollback_and_the_upgrade(network, packa
         change_release(network[side], package)
         assert_open(*connection)
         assert_streams(*stream)
+
+
+def test_upgrade_keeps_the_previous_release_while_a_new_default_could_refuse_calls(network, packages, connection):
+    machine = network["server"]
+    change_release(machine, packages.previous)
+    machine.shell("sed -i 's/^source_address/#&/' /etc/starling/starling.toml && starling reload")
+    process = machine.shell(MAIN_PID)
+
+    machine.copy(packages.current, "/root/starling.deb")
+    output = machine.shell("DEBIAN_FRONTEND=noninteractive apt-get install -y /root/starling.deb 2>&1")
+    assert 'source_address = "per-node"' in output and "THE OLD VERSION IS STILL RUNNING" in output
+    assert machine.shell(MAIN_PID) == process
+    assert_open(*connection)
+
+    machine.shell("sed -i 's/^#source_address/source_address/' /etc/starling/starling.toml && dpkg-reconfigure starling")
+    assert machine.shell(MAIN_PID) != process
+    assert_open(*connection)
 
 
 def test_upgrade_is_refused_while_an_old_agent_runs(network, packages, listener, starling):

@@ -235,6 +235,11 @@ def test_access_log_continues_after_rotation(a):
 
 
 def test_rolling_upgrade_and_rollback_fail_no_request(a, b, c, packages):
+    # The lines that the upgrade from the previous release asks for.
+    for machine in a, b, c:
+        machine.write("/etc/starling/conf.d/upgrade.toml", '[defaults]\nsource_address = "per-node"\n')
+        machine.shell(f"sed -i '/^\\[\\[ingress/a source = \"{next(iter(SERVICES[machine.name]))}\"' /etc/starling/starling.toml && systemctl reload starling")
+
     steps = [(install, packages.current), (change_release, packages.previous), (change_release, packages.current)]
 
     with load(a):

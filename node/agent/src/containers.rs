@@ -11,6 +11,7 @@ mod homes;
 mod labels;
 mod lifecycle;
 mod releases;
+pub(crate) mod upgrade_check;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,8 @@ use starling_host::capture::{DirectReading, HeldLookups, IpProtocol, PodSockets}
 use starling_identity::Identity;
 use starling_logs::{ServiceLog, Source};
 use starling_proto::{MeshName, PortGuard};
-use starling_proxy::inbound::Readiness;
+use starling_proxy::inbound::{LocalContainers, Readiness};
+use starling_proxy::outbound::SharedReach;
 use starling_proxy::{ClusterPort, Upstream};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
@@ -106,8 +108,9 @@ struct Captured {
     /// A pidfd, which becomes readable when the process ends. The engine may give its address to the next container at once.
     process: pipe::Receiver,
     sockets: PodSockets,
-    /// Set while the container's calls are served, with the value of [`Workload::is_confined`] that applies to them.
-    serving: Option<(DropGuard, bool)>,
+    /// Set while the container's calls are served.
+    serving: Option<DropGuard>,
+    reach: SharedReach,
     names: Arc<LocalNames>,
 }
 
@@ -117,7 +120,7 @@ impl Captured {
         // Tokio has no other safe way to wait for any descriptor.
         let process = pipe::Receiver::from_owned_fd_unchecked(fds.next().ok_or(io::ErrorKind::InvalidData)?)?;
         let sockets = PodSockets::from_fds(fds).ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Self { process, sockets, serving: None, names: Arc::default() })
+        Ok(Self { process, sockets, serving: None, reach: SharedReach::default(), names: Arc::default() })
     }
 }
 
@@ -479,19 +482,27 @@ impl Containers {
     }
 
     async fn serve(&mut self, node: &Workloads) {
+        let mut callers = LocalContainers::new();
+        for workload in self.workloads.values() {
+            callers.entry(workload.service.clone()).or_default().extend(&workload.reach.networks);
+        }
+        node.set_containers(callers);
+
         for (key, captured) in &mut self.captured {
-            let workload = self.workloads.get(key);
-            captured
-                .serving
-                .take_if(|(_, is_confined)| workload.is_none_or(|workload| workload.is_confined != *is_confined));
+            let Some(workload) = self.workloads.get(key) else {
+                captured.serving = None;
+                continue;
+            };
+
+            captured.reach.store(Arc::new(workload.reach.clone()));
             if captured.serving.is_some() {
                 continue;
             }
-            let Some(workload) = workload else { continue };
 
             let aliases = compose_names::lookup(workload.project.clone(), Arc::clone(&captured.names));
-            match node.serve_container(&captured.sockets, &workload.service, workload.is_confined, aliases).await {
-                Ok(serving) => captured.serving = Some((serving, workload.is_confined)),
+            let reach = Arc::clone(&captured.reach);
+            match node.serve_container(&captured.sockets, &workload.service, reach, aliases).await {
+                Ok(serving) => captured.serving = Some(serving),
                 Err(error) => {
                     self.problems.insert(key.clone(), format!("its calls are not served: {error}"));
                 }
@@ -579,11 +590,6 @@ impl Containers {
 
     fn report(&mut self, node: &Workloads) {
         let name = |key| Some(self.inventory.containers.get(key)?.name.as_str());
-        let opened = self
-            .offered
-            .iter()
-            .filter(|key| self.workloads.get(key).is_some_and(|workload| workload.is_opened_by_port));
-        let opened: Vec<_> = opened.filter_map(name).map(str::to_owned).collect();
         let problems = self.problems.iter().chain(&self.inventory.failures);
 
         let without_ports =
@@ -614,7 +620,6 @@ impl Containers {
             silent: self.offered.iter().filter(is_silent).filter_map(name).map(str::to_owned).collect(),
             crashed: crashes.map(|(_, exit)| (exit.container.name.as_str(), lifecycle::describe(exit))).collect(),
             without_ports: without_ports.collect(),
-            opened,
             inventory: self.is_current.then_some(&self.inventory),
             is_connector_outdated: self.is_outdated,
             captured: self.captured.values().filter(|captured| captured.serving.is_some()).count(),

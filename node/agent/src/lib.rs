@@ -67,6 +67,7 @@ use check::Checker;
 use cluster_keys::ClusterKeys;
 pub use cluster_keys::check_key_url;
 use containers::Containers;
+pub use containers::upgrade_check::ContainerCalls;
 use control::Control;
 use data_plane::Shards;
 use dns::DnsServers;

@@ -15,7 +15,7 @@ use starling_history::{
     UNKNOWN,
 };
 use starling_membership::{HistoryReader, RemoteReadError};
-use starling_proto::{CONTAINER_LABEL, Condition, ServiceName, VERSION_LABEL, clock};
+use starling_proto::{CONTAINER_LABEL, Condition, VERSION_LABEL, clock};
 use starling_proxy::PublicSites;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -105,9 +105,8 @@ impl MeshHistory {
             return report;
         }
 
-        let default_service = proxy.settings.load().attestor.default_service();
         for route in &mut report.routes {
-            mark_edges(route, &config, &proxy.sites, default_service.as_ref());
+            mark_edges(route, &config, &proxy.sites);
         }
         report.links = links();
         report.ejections = self.ejections(&report.routes);
@@ -156,7 +155,7 @@ impl MeshHistory {
 }
 
 /// Marks the calls that enter the mesh by an ingress, or leave it by an egress.
-fn mark_edges(route: &mut RouteReport, config: &Config, sites: &PublicSites, default_service: Option<&ServiceName>) {
+fn mark_edges(route: &mut RouteReport, config: &Config, sites: &PublicSites) {
     let pair = &route.id.pair;
     if route.id.inbound {
         route.is_plaintext =
@@ -171,9 +170,6 @@ fn mark_edges(route: &mut RouteReport, config: &Config, sites: &PublicSites, def
         if source == pair.source && (is_site || services.any(|service| service.to_string() == pair.destination)) {
             route.is_ingress = true;
             route.is_plaintext |= !ingress.has_tls();
-            if let (None, Some(service)) = (&ingress.source, default_service) {
-                route.sent_as = service.to_string();
-            }
         }
     }
 }

@@ -17,7 +17,8 @@ use starling_host::netns::Netns;
 use starling_host::state_file::DamagedFiles;
 use starling_host::task::spawn;
 use starling_proto::{Endpoint, Homes, LinkName, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
-use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
+use starling_proxy::inbound::LocalContainers;
+use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener, SharedReach};
 use starling_proxy::shard::BoundListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -141,12 +142,17 @@ impl Workloads {
         Ok(guard)
     }
 
+    /// Tells the private containers of this host which callers share their networks.
+    pub(crate) fn set_containers(&self, containers: LocalContainers) {
+        self.state.proxy.inbound.containers.store(Arc::new(containers));
+    }
+
     /// Like [`Self::serve_pod`] for a container, whose network namespace the agent may not enter. See [`ListenerKind::Container`].
     pub(crate) async fn serve_container(
         &self,
         sockets: &PodSockets,
         source: &ServiceName,
-        is_confined: bool,
+        reach: SharedReach,
         aliases: OutsideNames,
     ) -> io::Result<DropGuard> {
         let stop = CancellationToken::new();
@@ -159,10 +165,8 @@ impl Workloads {
             spawn(stop.clone().run_until_cancelled_owned(serve));
         }
 
-        let listener = ListenerConfig {
-            source: Some(source.clone()),
-            ..ListenerConfig::new(ListenerKind::Container { is_confined })
-        };
+        let listener =
+            ListenerConfig { source: Some(source.clone()), ..ListenerConfig::new(ListenerKind::Container(reach)) };
         self.accept(sockets, listener, stop).await?;
         Ok(guard)
     }

@@ -1,5 +1,7 @@
 //! `starling validate` and `starling reload`: check a configuration, and apply it to the running agent.
 
+mod changed_defaults;
+
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
@@ -22,7 +24,8 @@ pub(super) struct ValidateArguments {
     /// Check only the configuration, not the identity files: for a configuration of another host
     #[arg(long)]
     no_files: bool,
-    /// Also check that the running agent could restart: no other program may have its ports, and no member may be too old
+    /// Also check that the running agent could restart: no other program may have its ports, no member may be too old, and
+    /// no new default may refuse calls that work now
     #[arg(long, conflicts_with = "no_files")]
     restart: bool,
 }
@@ -54,6 +57,12 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
     });
 
     let is_structured = matches!(global.output, Format::Json | Format::Yaml);
+    if arguments.restart
+        && let Ok(loaded) = &checked
+    {
+        changed_defaults::check(global, loaded)?;
+    }
+
     match checked {
         Ok(loaded) if is_structured => print_document(global.output, &summary(&loaded, arguments.no_files)),
         Ok(loaded) => {

@@ -43,7 +43,7 @@ pub(super) struct Arguments {
     /// Address of the program, such as 127.0.0.1:8080
     #[arg(long)]
     address: String,
-    /// Address from which the agent connects to the program, such as 127.0.0.6, or per-node [default: that of the configuration]
+    /// Address from which the agent connects to the program, or per-node; 127.0.0.1 makes all callers look local [default: that of the configuration]
     #[arg(long, value_name = "IP")]
     source_address: Option<String>,
     /// Protocol of the program: http, http2, grpc, tcp, udp or detect [default: http]

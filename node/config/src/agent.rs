@@ -199,10 +199,10 @@ keys! {
     /// `[proxy]`
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Proxy {
-        /// HTTP proxy with CONNECT, for `http_proxy=http://127.0.0.1:4140`.
-        http: Option<Listen> = listen_address("127.0.0.1:4140");
-        /// SOCKS5 proxy, for `ALL_PROXY=socks5h://127.0.0.1:4141`. CONNECT only, without authentication.
-        socks5: Option<Listen> = listen_address("127.0.0.1:4141");
+        /// Address of the HTTP proxy with CONNECT, such as `127.0.0.1:4140` for `http_proxy=http://127.0.0.1:4140`.
+        http: Option<Listen> = listen_address("off");
+        /// Address of the SOCKS5 proxy, such as `127.0.0.1:4141` for `ALL_PROXY=socks5h://127.0.0.1:4141`. CONNECT only, without authentication.
+        socks5: Option<Listen> = listen_address("off");
     }
 }
 
@@ -322,8 +322,8 @@ keys! {
         /// Maximum time that requests and active connections may delay the shutdown of the agent. See [Shutdown](#shutdown).
         // The agent needs up to 3 s more. systemd kills it after 90 s, Kubernetes after 30 s.
         drain_timeout: Duration = schema::duration().default("25s");
-        /// Address from which the agent connects to the programs that it can reach, such as `127.0.0.6` for those on IPv4 loopback.
-        source_address: Option<SourceAddress> = SourceAddress::key_type().optional("chosen by the kernel");
+        /// Address from which the agent connects to the programs that it can reach. See [Source addresses](#source-addresses).
+        source_address: Option<SourceAddress> = SourceAddress::key_type().optional("not a loopback address");
     }
 }
 

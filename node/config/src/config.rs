@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(config.admin.socket, PathBuf::from("/run/starling/admin.sock"));
         assert_eq!(config.admin.listen, Some(Listen { address: "127.0.0.1:4191".parse().unwrap(), explicit: false }));
         assert_eq!((config.dns.suffix.as_str(), config.dns.vip_range.to_string().as_str()), ("mesh", "127.77.0.0/16"));
-        assert_eq!(config.proxy.http, Some(Listen { address: "127.0.0.1:4140".parse().unwrap(), explicit: false }));
+        assert_eq!((config.proxy.http, config.proxy.socks5), (None, None));
         assert_eq!(config.log.access, None);
         assert_eq!(config.defaults.timeout, RouteSettings::NO_TIMEOUT);
         // Kubernetes kills after 30 s, and leaving the mesh takes up to 3 s more.

@@ -3,11 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 
-use starling_host::loopback::source_address;
+use starling_host::loopback::{default_route_addresses, source_address};
 use starling_proto::Seed;
-
-/// Addresses of AS112 (RFC 7535), which are globally reachable: unlike documentation addresses, no host discards them.
-const BEYOND_DEFAULT_ROUTE: [&str; 2] = ["192.31.196.1:9", "[2001:4:112::1]:9"];
 
 /// Name, addresses and cores of a host.
 #[derive(Debug, Clone)]
@@ -27,10 +24,9 @@ impl Host {
     #[must_use]
     pub fn detect() -> Self {
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
-        let mut beyond = BEYOND_DEFAULT_ROUTE.iter().filter_map(|address| address.parse().ok());
         Self {
             name: name.filter(|name| !name.is_empty()),
-            address: beyond.find_map(source_address),
+            address: default_route_addresses().next(),
             source_address,
             cores: std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN),
         }

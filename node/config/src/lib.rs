@@ -47,7 +47,7 @@ pub use problem::{ConfigError, ConfigProblem, Key, Location, SetValue, Source, w
 pub use route::status_codes;
 pub use schema::KeyChanges;
 pub use service::{Listener, Service, User};
-pub use source_address::{SOURCE_ADDRESS_HINT, SourceAddress, appears_local};
+pub use source_address::SourceAddress;
 pub use sources::Sources;
 pub use starling_proto::Seed;
 

@@ -82,11 +82,6 @@ pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Servic
 
     let mut config = Config { services: service.into_iter().collect(), ..running.clone() };
     port_sources::resolve(&mut config, &diagnostics);
-    if config.has_per_node_sources() && !running.has_per_node_sources() {
-        let cause = "\"per-node\" gets its route only if the configuration uses it";
-        diagnostics.report(diagnostics.key("source_address").problem(cause, "set it in [defaults]"));
-    }
-
     checks::check_services(&config, &diagnostics);
     checks::check_ports(&config, &diagnostics);
     let problems = diagnostics.into_findings().problems;

@@ -1,13 +1,12 @@
 //! The source address of each port: inherited from its service or from `[defaults]`, and checked.
 
 use starling_host::capture::node_sources;
-use starling_proto::ServiceName;
 
 use super::config::Config;
 use super::ports::ServicePort;
 use super::schema::Diagnostics;
 use super::service::Service;
-use super::source_address::{SOURCE_ADDRESS_HINT, SourceAddress, appears_local};
+use super::source_address::SourceAddress;
 
 impl Config {
     /// Whether a port or `[defaults]` has `source_address = "per-node"`.
@@ -16,19 +15,37 @@ impl Config {
         let of_ports = self.services.iter().flat_map(Service::all_ports).filter_map(|port| port.source_address);
         of_ports.chain(self.defaults.source_address).any(|source| source == SourceAddress::PerNode)
     }
+
+    /// The source address for programs on loopback that have none. `None` if the node listens only on loopback, so that
+    /// all its callers are on this host.
+    fn automatic_source(&self) -> Option<SourceAddress> {
+        let mesh = &self.mesh;
+        let ingresses = self.ingresses.iter().map(|ingress| ingress.address);
+        let listeners = self.listeners.iter().map(|listener| listener.address);
+        let proxies = [self.proxy.http, self.proxy.socks5].into_iter().flatten().map(|proxy| proxy.address);
+        let entry_points = ingresses.chain(listeners).chain(proxies).map(|address| address.ip());
+
+        if entry_points.chain([mesh.bind, mesh.link_bind]).all(|ip| ip.to_canonical().is_loopback()) {
+            return None;
+        }
+
+        let node = [mesh.bind, mesh.advertise].into_iter().find(|ip| !ip.is_loopback() && !ip.is_unspecified());
+        Some(SourceAddress::Automatic { node })
+    }
 }
 
-/// Checks the source address of each port, and fills in that of its service or of `[defaults]`.
+/// Checks the source address of each port, and fills in that of its service, that of `[defaults]`, or the automatic one.
 pub(crate) fn resolve(config: &mut Config, diagnostics: &Diagnostics<'_>) {
+    let defaults = [config.defaults.source_address, config.automatic_source()];
+
     for (index, service) in config.services.iter_mut().enumerate() {
-        let inherited: Vec<_> = service.source_address.into_iter().chain(config.defaults.source_address).collect();
+        let inherited: Vec<_> = service.source_address.into_iter().chain(defaults.into_iter().flatten()).collect();
         let section = format!("service[{index}]");
-        service.source_address =
-            resolve_port(&service.name, &service.default_port(), &inherited, &section, diagnostics);
+        service.source_address = resolve_port(&service.default_port(), &inherited, &section, diagnostics);
 
         for (name, port) in &mut service.ports {
             let section = format!("{section}.ports.{name}");
-            port.source_address = resolve_port(&service.name, port, &inherited, &section, diagnostics);
+            port.source_address = resolve_port(port, &inherited, &section, diagnostics);
         }
     }
 
@@ -40,38 +57,26 @@ pub(crate) fn resolve(config: &mut Config, diagnostics: &Diagnostics<'_>) {
 
 /// Returns the source address of a port: its own, or else the first of `inherited` that can reach the program.
 fn resolve_port(
-    service: &ServiceName,
     port: &ServicePort,
     inherited: &[SourceAddress],
     section: &str,
     diagnostics: &Diagnostics<'_>,
 ) -> Option<SourceAddress> {
-    let key = |name: &str| diagnostics.key(&format!("{section}.{name}"));
     let target = port.address.ip();
     if let Some(source) = port.source_address
         && !source.reaches(target)
     {
         let hint = "write an address of this host in the program's network, or remove the key";
-        diagnostics.report(key("source_address").problem(format!("{source} cannot connect to {target}"), hint));
+        let key = diagnostics.key(&format!("{section}.source_address"));
+        diagnostics.report(key.problem(format!("{source} cannot connect to {target}"), hint));
     }
 
-    let source = port.source_address.or_else(|| inherited.iter().copied().find(|source| source.reaches(target)));
-    if appears_local(port.protocol, port.address, source) {
-        let cause =
-            format!("without source_address, {service} sees all callers as localhost, and may ask for no password");
-        let hint = if target.is_ipv4() {
-            SOURCE_ADDRESS_HINT
-        } else {
-            "IPv6 has only one loopback address: use 127.0.0.1 with source_address = \"127.0.0.6\""
-        };
-        diagnostics.warn(key("address").problem(cause, hint));
-    }
-    source
+    port.source_address.or_else(|| inherited.iter().copied().find(|source| source.reaches(target)))
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::read_service;
+    use crate::SourceAddress;
     use crate::tests::Files;
 
     const PER_NODE: &str = "source_address = 'per-node'\n";
@@ -83,7 +88,7 @@ mod tests {
             assert!(Files::new(&format!("{service}{PER_NODE}")).errors().contains("per-node cannot connect to"));
 
             let loaded = Files::new(&format!("{service}[defaults]\n{PER_NODE}")).load().unwrap();
-            assert_eq!(loaded.config.services[0].source_address, None);
+            assert_ne!(loaded.config.services[0].source_address, Some(SourceAddress::PerNode));
         }
     }
 
@@ -94,11 +99,22 @@ mod tests {
     }
 
     #[test]
-    fn registration_with_per_node_needs_it_in_the_configuration() {
-        let keys = serde_json::json!({ "name": "db", "address": "127.0.0.1:1", "source_address": "per-node" });
-        let register = |text: &str| read_service(&keys, &Files::new(text).load().unwrap().config);
+    fn program_on_loopback_gets_an_automatic_source_if_other_hosts_can_call_it() {
+        let automatic = |node: &str| Some(SourceAddress::Automatic { node: node.parse().ok() });
+        let on_loopback = "mesh.advertise = '127.0.0.1'\n";
+        let with_ingress = format!("{on_loopback}[[ingress]]\naddress = '0.0.0.0:80'\nservice = 'db'\n");
 
-        assert!(register("").unwrap_err().contains("[defaults]"));
-        register(&format!("defaults.{PER_NODE}")).unwrap();
+        for (node, program, expected) in [
+            ("mesh.advertise = '10.0.0.1'\n", "127.0.0.1:1", automatic("10.0.0.1")),
+            ("mesh.advertise = '10.0.0.1'\n", "[::1]:1", automatic("10.0.0.1")),
+            ("mesh = { advertise = '192.0.2.1', bind = '10.0.0.1' }\n", "127.0.0.1:1", automatic("10.0.0.1")),
+            ("mesh = { advertise = '10.0.0.1', bind = '0.0.0.0' }\n", "127.0.0.1:1", automatic("10.0.0.1")),
+            ("mesh.advertise = '10.0.0.1'\n", "10.0.0.7:1", None),
+            (on_loopback, "127.0.0.1:1", None),
+            (&with_ingress, "127.0.0.1:1", automatic("")),
+        ] {
+            let text = format!("{node}[[service]]\nname = 'db'\naddress = '{program}'\n");
+            assert_eq!(Files::new(&text).load().unwrap().config.services[0].source_address, expected, "{text}");
+        }
     }
 }

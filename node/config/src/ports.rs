@@ -132,13 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn further_port_inherits_the_source_address_or_causes_a_warning() {
+    fn further_port_inherits_the_source_address() {
         let text = format!("{DB}ports.a = {{ address = '127.0.0.1:1', protocol = 'tcp' }}\n");
-        assert!(Files::new(&text).warnings(&[])[0].contains("service[0].ports.a.address: without source_address"));
 
         for section in ["", "[defaults]\n"] {
-            let loaded = Files::new(&format!("{text}{section}source_address = '127.0.0.6'")).load().unwrap();
-            assert_eq!(loaded.config.services[0].ports[0].1.source_address, "127.0.0.6".parse().ok());
+            let loaded = Files::new(&format!("{text}{section}source_address = '127.0.0.1'")).load().unwrap();
+            assert_eq!(loaded.config.services[0].ports[0].1.source_address, "127.0.0.1".parse().ok());
             assert!(loaded.warnings.is_empty());
         }
     }

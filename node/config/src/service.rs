@@ -38,7 +38,7 @@ keys! {
         /// Address where the program listens, such as `127.0.0.1:8080`.
         address: SocketAddr = Type::new("address", read_local_address)
             .required("write the address of the program, such as address = \"127.0.0.1:8080\"");
-        /// Address from which the agent connects to the program. See [Programs that trust localhost](#programs-that-trust-localhost).
+        /// Address from which the agent connects to the program. See [Source addresses](#source-addresses).
         source_address: Option<SourceAddress> = SourceAddress::key_type().optional("`defaults.source_address`");
         /// Resolve the instance name to the program's address on this host, even without the agent. See [Hosts entry](#hosts-entry).
         hosts_entry: bool = schema::boolean().default(false);

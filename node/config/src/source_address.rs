@@ -1,18 +1,13 @@
 //! `source_address`: the address from which the agent connects to a program, so that mesh callers do not pass for local ones.
 
 use std::fmt;
-use std::net::{AddrParseError, IpAddr, SocketAddr};
+use std::net::{AddrParseError, IpAddr, Ipv4Addr};
 use std::str::FromStr;
-
-use starling_proto::Protocol;
 
 use super::read::{invalid, text};
 use super::schema::Type;
 
 const PER_NODE: &str = "per-node";
-
-/// The remedy for [`appears_local`].
-pub const SOURCE_ADDRESS_HINT: &str = "write source_address = \"127.0.0.6\" in [defaults] or [[service]], or \"127.0.0.1\" if the program may trust all callers";
 
 /// A value of `source_address`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +16,11 @@ pub enum SourceAddress {
     Fixed(IpAddr),
     /// One address for each calling node.
     PerNode,
+    /// The default for a program on loopback: the first address that the host has, and that is not loopback (decision 76).
+    Automatic {
+        /// The address at which other nodes reach this one, unless that is loopback.
+        node: Option<IpAddr>,
+    },
 }
 
 impl SourceAddress {
@@ -30,7 +30,7 @@ impl SourceAddress {
             let is_unicast =
                 |source: &Self| !matches!(source, Self::Fixed(ip) if ip.is_unspecified() || ip.is_multicast());
 
-            let hint = "write an IP address of this host without a port, such as \"127.0.0.6\", or \"per-node\"";
+            let hint = "write an IP address of this host without a port, such as \"127.0.0.1\", or \"per-node\"";
             let source = text.parse().ok().filter(is_unicast);
             source.ok_or_else(|| invalid(format!("'{text}' is not an address to connect from"), hint))
         })
@@ -41,7 +41,15 @@ impl SourceAddress {
         match self {
             Self::Fixed(ip) => ip.is_ipv4() == target.is_ipv4() && (target.is_loopback() || !ip.is_loopback()),
             Self::PerNode => target.is_ipv4() && target.is_loopback(),
+            Self::Automatic { .. } => target.to_canonical().is_loopback(),
         }
+    }
+
+    /// Whether this is a loopback address other than 127.0.0.1. It suggests a protection that it does not give, because
+    /// programs such as Redis trust all of 127.0.0.0/8.
+    #[must_use]
+    pub fn is_disguised_localhost(self) -> bool {
+        matches!(self, Self::Fixed(IpAddr::V4(ip)) if ip.is_loopback() && ip != Ipv4Addr::LOCALHOST)
     }
 }
 
@@ -58,16 +66,7 @@ impl fmt::Display for SourceAddress {
         match self {
             Self::Fixed(ip) => ip.fmt(f),
             Self::PerNode => f.write_str(PER_NODE),
+            Self::Automatic { .. } => f.write_str("automatic"),
         }
     }
-}
-
-/// Whether a program sees mesh callers as localhost, only because no source address is set.
-///
-/// Only TCP and `detect` ports count: their programs, such as databases, may trust localhost.
-#[must_use]
-pub fn appears_local(protocol: Protocol, address: SocketAddr, source: Option<SourceAddress>) -> bool {
-    matches!(protocol, Protocol::Tcp | Protocol::Detect)
-        && address.ip().to_canonical().is_loopback()
-        && source.is_none()
 }

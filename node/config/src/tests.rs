@@ -213,8 +213,8 @@ const CASES: &[(&str, &str)] = &[
          write a range that no program or network uses, such as \"240.77.0.0/16\"",
     ),
     (
-        "[proxy]\nsocks5 = '127.0.0.1:4140'",
-        "starling.toml:2: proxy.socks5: 127.0.0.1:4140 over TCP is taken by proxy.http, by default (starling.toml)\n  \
+        "[proxy]\nsocks5 = '127.0.0.1:4191'",
+        "starling.toml:2: proxy.socks5: 127.0.0.1:4191 over TCP is taken by admin.listen, by default (starling.toml)\n  \
          hint: choose another port for one of them",
     ),
     (

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 
 use crate::container::Container;
+use crate::protocol::DIRECTORY;
 use crate::watcher::EngineSnapshot;
 
 const FILE: &str = "containers.json";
@@ -21,6 +23,20 @@ pub(crate) fn open(directory: &Path, damaged: &DamagedFiles) -> (StateFile<Known
         (file, Stored::Missing | Stored::Damaged(_)) => (file, KnownContainers::new()),
     }
 }
+
+/// The labelled containers that the connector has seen last; none on a host without a connector. Changes nothing.
+///
+/// # Errors
+/// If the connector's file cannot be read.
+pub fn known_containers() -> io::Result<Vec<Container>> {
+    let known: KnownContainers = match fs::read(Path::new(DIRECTORY).join(FILE)) {
+        Ok(text) => serde_json::from_slice(&text)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => KnownContainers::new(),
+        Err(error) => return Err(error),
+    };
+    Ok(known.into_values().flat_map(BTreeMap::into_values).collect())
+}
+starling_proto::until_protocol!(6, "delete `known_containers`");
 
 pub(crate) fn of(engines: &BTreeMap<PathBuf, EngineSnapshot>) -> KnownContainers {
     engines.iter().map(|(socket, engine)| (socket.clone(), engine.containers.clone())).collect()

@@ -22,6 +22,7 @@ mod watcher;
 pub use channel::Channel;
 pub use connector::{release, run};
 pub use container::{Container, ContainerKey, Exit, LABEL_PREFIX, Lifecycle, Network, NetworkNames};
+pub use known::known_containers;
 pub use projects::{Project, Projects};
 pub use protocol::{
     DIRECTORY, EngineState, ExcludedServices, Inventory, Report, Request, WantedCapture, log_file, socket_path,

@@ -30,12 +30,28 @@ pub fn admits(local: IpAddr, client: IpAddr) -> bool {
         return true;
     }
 
+    ask(local, |addresses| addresses.admits(local, client))
+}
+
+/// Whether a client of a listener at `local` runs on this host, or in one of its containers.
+pub fn is_on_this_host(local: IpAddr, client: IpAddr) -> bool {
+    let local = local.to_canonical();
+    let client = client.to_canonical();
+    if local.is_loopback() || client.is_loopback() || local == client {
+        return true;
+    }
+
+    ask(local, |addresses| addresses.is_on_this_host(local, client))
+}
+
+/// Evaluates a condition on the addresses of this host. False if they cannot be read.
+fn ask(local: IpAddr, condition: impl Fn(&Addresses) -> bool) -> bool {
     let mut cache = CACHE.lock();
     if let Some(addresses) = &*cache {
-        let is_admitted = addresses.admits(local, client);
-        let max_age = if is_admitted && addresses.own.contains(&local) { MAX_AGE } else { MAX_AGE_FOR_REFUSAL };
+        let is_met = condition(addresses);
+        let max_age = if is_met && addresses.own.contains(&local) { MAX_AGE } else { MAX_AGE_FOR_REFUSAL };
         if addresses.read_at.elapsed() < max_age {
-            return is_admitted;
+            return is_met;
         }
     }
 
@@ -43,7 +59,7 @@ pub fn admits(local: IpAddr, client: IpAddr) -> bool {
         Ok(addresses) => *cache = Some(addresses),
         Err(error) => tracing::debug!(%error, "cannot list the addresses of this host"),
     }
-    cache.as_ref().is_some_and(|addresses| addresses.admits(local, client))
+    cache.as_ref().is_some_and(condition)
 }
 
 struct Addresses {
@@ -75,13 +91,20 @@ impl Addresses {
     }
 
     fn admits(&self, local: IpAddr, client: IpAddr) -> bool {
-        let is_on_bridge = self.bridges.iter().any(|bridge| bridge.addr() == local);
+        !self.is_on_bridge(local) || self.is_on_this_host(local, client)
+    }
+
+    fn is_on_bridge(&self, local: IpAddr) -> bool {
+        self.bridges.iter().any(|bridge| bridge.addr() == local)
+    }
+
+    fn is_on_this_host(&self, local: IpAddr, client: IpAddr) -> bool {
         // Every link has the same link-local prefix, so it does not identify a container.
         let is_link_local = |address| matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let is_container =
             self.bridges.iter().any(|bridge| bridge.contains(&client)) && is_link_local(client) == is_link_local(local);
 
-        !is_on_bridge || is_container || self.own.contains(&client)
+        (is_container && self.is_on_bridge(local)) || self.own.contains(&client)
     }
 }
 

@@ -39,6 +39,6 @@ pub mod parcel;
 pub mod send_queue;
 pub mod service_manager;
 pub mod sock_diag;
-mod stable_hash;
+pub mod stable_hash;
 pub mod state_file;
 pub mod task;

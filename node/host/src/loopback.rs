@@ -90,6 +90,13 @@ pub fn source_address(target: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
+/// The source addresses of this host's default routes, IPv4 first. Each is looked up when the iterator reaches it.
+pub fn default_route_addresses() -> impl Iterator<Item = IpAddr> {
+    // Addresses of AS112 (RFC 7535), which are globally reachable: unlike documentation addresses, no host discards them.
+    let beyond: [IpAddr; 2] = [[192, 31, 196, 1].into(), [0x2001, 4, 0x112, 0, 0, 0, 0, 1].into()];
+    beyond.into_iter().filter_map(|ip| source_address((ip, DISCARD).into()))
+}
+
 /// Hint for an address that cannot be bound.
 pub fn listen_hint(address: SocketAddr, error: &io::Error) -> &'static str {
     match error.kind() {

@@ -43,12 +43,6 @@ const fn has_selector(service: &Service) -> bool {
     service.user.is_some() || service.cgroup.is_some()
 }
 
-/// Whether clients on other hosts can connect without a configured source. They would get the default identity too.
-fn has_anonymous_clients(config: &Config) -> bool {
-    config.ingresses.iter().any(|ingress| ingress.source.is_none())
-        || config.listeners.iter().any(|listener| listener.source.is_none() && !listener.address.ip().is_loopback())
-}
-
 /// The name that all `services` share, if any: copies of a service count once.
 fn only_service<'s>(mut services: impl Iterator<Item = &'s ServiceName>) -> Option<ServiceName> {
     let first = services.next()?;
@@ -78,12 +72,11 @@ impl Attestor {
             }
         });
 
-        // On a node with one service, every caller belongs to it. A registration never takes that identity from a configured one.
+        // On a node with one service, every local caller belongs to it. A registration never takes that identity from a configured one.
         let default_service = if configured.iter().any(has_selector) {
             None
         } else if configured.is_empty() {
-            let unselected =
-                registered.iter().filter(|service| !has_selector(service) && !has_anonymous_clients(config));
+            let unselected = registered.iter().filter(|service| !has_selector(service));
             service_of_pod(identity).or_else(|| only_service(unselected.map(|service| &service.name)))
         } else {
             only_service(configured.iter().map(|service| &service.name))

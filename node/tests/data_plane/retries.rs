@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use http::{Response, StatusCode};
+use http::{Method, Response, StatusCode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::backend::{Backend, closed_port, full, read_head, status_backend};
@@ -44,6 +44,21 @@ async fn every_request_succeeds_with_one_of_two_programs_down() {
     }
     assert_eq!(up.requests().len(), 40);
     assert!(web.metric("starling_retries_total", &["dst=\"orders\""]) > 0);
+}
+
+#[tokio::test]
+async fn put_and_delete_that_a_program_has_read_run_nowhere_else() {
+    let (first, read_by_first) = closing_backend().await;
+    let (second, read_by_second) = closing_backend().await;
+    let (_mesh, [_one, _two, web]) = trio([first.address, second.address], "", "").await;
+
+    for (count, method) in (1..).zip([Method::PUT, Method::DELETE]) {
+        let mut request = post("/", "four");
+        *request.method_mut() = method;
+
+        assert_eq!(web.call(request).await.error(), (502, "upstream-reset"));
+        assert_eq!(read_by_first.load(Ordering::Relaxed) + read_by_second.load(Ordering::Relaxed), count);
+    }
 }
 
 #[tokio::test]

@@ -16,20 +16,19 @@ async fn address_teller() -> Backend {
 }
 
 #[tokio::test]
-async fn program_sees_the_source_address_and_its_absence_is_a_warning() {
+async fn program_sees_the_source_address_and_check_refuses_a_disguised_localhost() {
     let backend = address_teller().await;
 
-    for (keys, seen, is_warned) in [
-        ("", "127.0.0.1", true),
-        ("[defaults]\nsource_address = '127.0.0.6'", "127.0.0.6", false),
+    for (keys, seen, fails) in [
+        ("[defaults]\nsource_address = '127.0.0.6'", "127.0.0.6", true),
         ("source_address = '127.0.0.1'\n[defaults]\nsource_address = '127.0.0.6'", "127.0.0.1", false),
     ] {
         let (_mesh, orders, web) = pair_with(backend.address, &format!("protocol = 'tcp'\n{keys}"), "").await;
         assert_eq!(exchange(web.listener("orders"), "").await, seen);
 
-        let validated = orders.starling(&format!("validate -c {}", orders.setup().node.config().display())).await;
-        assert_eq!(validated.succeeds().stderr.contains("source_address"), is_warned);
-        assert_eq!(orders.starling("check").await.stdout.contains("source_address"), is_warned);
+        let check = orders.starling("check").await;
+        let is_failure = |line: &str| line.starts_with("failed") && line.contains("localhost");
+        assert_eq!(check.stdout.lines().any(is_failure), fails, "{check:?}");
     }
 }
 
@@ -56,6 +55,8 @@ async fn registered_service_follows_a_reloaded_default_unless_it_has_its_own() {
     assert!(register(&["--source-address=127.0.0.7"]).status.success());
     let refused = register(&["--source-address=::1"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("::1 cannot connect to 127.0.0.1"), "{refused:?}");
+    let refused = register(&["--source-address=192.0.2.1"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("does not have the source_address"), "{refused:?}");
     assert_eq!(exchange(web.listener("db"), "").await, "127.0.0.7");
 }
 

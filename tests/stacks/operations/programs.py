@@ -50,19 +50,19 @@ def start_unit(shell, instance, *options):
 
 def configuration(instance):
     """The `[[service]]` of a program that has no releases."""
-    lines = ["[[service]]", f'name = "{instance.service}"', f'address = "127.0.0.1:{port(instance)}"', 'source_address = "127.0.0.6"']
+    lines = ["[[service]]", f'name = "{instance.service}"', f'address = "127.0.0.1:{port(instance)}"']
     if instance.service in ("db", "ledger"):
         return [*lines, 'protocol = "tcp"']
     return [*lines, "port = 80", f'user = "{USERS.get(instance.service, SERVING_USER)}"']
 
 
 def register(shell, instance):
-    options = f"--address 127.0.0.1:{port(instance)} --source-address 127.0.0.6 --port 80 --label version={instance.version}"
+    options = f"--address 127.0.0.1:{port(instance)} --port 80 --label version={instance.version}"
     shell.run(instance.host, f"starling register {instance.service} --instance {instance.host}-{instance.version} {options}")
 
 
 def register_database(shell, host):
-    shell.run(host, f"starling register db --address 127.0.0.1:{PORTS['db']} --source-address 127.0.0.6 --protocol tcp")
+    shell.run(host, f"starling register db --address 127.0.0.1:{PORTS['db']} --protocol tcp")
 
 
 def local_endpoints(shell, host, service):
@@ -95,7 +95,7 @@ def compose(instance):
 
 
 def compose_up(shell, instance, warm_up=0, binds_early=False):
-    labels = {"starling.enable": "true", "starling.service": instance.service, "starling.port": f"80:{port(instance)}"}
+    labels = {"starling.enable": "true", "starling.private": "false", "starling.service": instance.service, "starling.port": f"80:{port(instance)}"}
     service = {
         "image": IMAGE,
         # Containers call the database by its Compose name.

@@ -4,16 +4,10 @@ use std::fs;
 
 use starling_admin::CheckReport;
 use starling_config::Config;
-use starling_host::capture::node_sources;
 use starling_host::hosts_file::{self, HostsEntry};
 
 pub(super) fn check(config: &Config, install_command: &str) -> Vec<CheckReport> {
     let mut reports = Vec::new();
-    if config.has_per_node_sources() && !node_sources::is_installed() {
-        let found = format!("per-node source addresses cannot be used: {} has no local route", node_sources::RANGE);
-        reports.push(CheckReport::failed("capture", found, install_command));
-    }
-
     let is_in_effect = |entry: &HostsEntry| fs::read(hosts_file::PATH).is_ok_and(|file| entry.is_in_effect(&file));
     for HostsEntry { name, ip } in config.hosts_entries().into_iter().filter(|entry| !is_in_effect(entry)) {
         let found = format!("{} does not resolve {name} to {ip}", hosts_file::PATH);

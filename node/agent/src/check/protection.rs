@@ -1,10 +1,10 @@
 //! Traffic that gets around policies, quotas or a program's own authentication.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use starling_admin::CheckReport;
-use starling_config::{SOURCE_ADDRESS_HINT, appears_local};
+use starling_config::SourceAddress;
 use starling_gossip::{Member, View};
 use starling_policy::ServedPort;
 use starling_proto::{Endpoint, ServiceName};
@@ -23,7 +23,7 @@ pub(super) fn check(proxy: &ProxyState, view: &View) -> Vec<CheckReport> {
     reports.extend(authorizer.open_siblings().into_iter().map(|gap| warning("policies", gap)));
     reports.extend(audited_ports(&authorizer));
     reports.extend(tunnels(proxy));
-    reports.extend(local_sources(proxy));
+    reports.extend(source_addresses(proxy));
     reports
 }
 
@@ -89,18 +89,34 @@ fn tunnels(proxy: &ProxyState) -> Option<CheckReport> {
     (!services.is_empty()).then(|| CheckReport::warning("tunnels", found, hint))
 }
 
-fn local_sources(proxy: &ProxyState) -> Option<CheckReport> {
-    let mut services = Vec::new();
+/// Source addresses that this host lacks, or that only seem to keep callers from passing for localhost.
+fn source_addresses(proxy: &ProxyState) -> Vec<CheckReport> {
+    let mut disguised = Vec::new();
+    let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for instance in proxy.inbound.services.all() {
         let application = &instance.application;
-        if let Some(address) = application.address()
-            && application.is_local()
-            && appears_local(instance.protocol, address, application.source())
-        {
-            services.push(instance.service.to_string());
+        if application.source().is_some_and(SourceAddress::is_disguised_localhost) {
+            disguised.push(instance.service.to_string());
+        } else if let Err(cause) = application.check_source() {
+            missing.entry(cause).or_default().push(instance.service.to_string());
         }
     }
 
-    let found = format!("without source_address, all callers appear as localhost to {}", list(&services));
-    (!services.is_empty()).then(|| CheckReport::warning("localhost", found, SOURCE_ADDRESS_HINT))
+    let mut reports = Vec::new();
+    for (cause, services) in missing {
+        reports.push(CheckReport::failed(
+            "localhost",
+            format!("calls to {} fail: {cause}", list(&services)),
+            cause.hint(),
+        ));
+    }
+    if !disguised.is_empty() {
+        let found = format!(
+            "{} may trust all callers as localhost, because source_address is in 127.0.0.0/8",
+            list(&disguised)
+        );
+        let hint = "remove source_address; or write \"127.0.0.1\" if the program may trust all callers";
+        reports.push(CheckReport::failed("localhost", found, hint));
+    }
+    reports
 }

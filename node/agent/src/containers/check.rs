@@ -34,8 +34,6 @@ pub(super) struct Facts<'f> {
     pub(super) strays: Vec<(&'f str, &'f ServiceName, &'f ServiceName)>,
     /// The name of a container that has ended by itself and left its service without instances, and how.
     pub(super) crashed: Vec<(&'f str, String)>,
-    /// The containers whose internal networks only `starling.port` has opened.
-    pub(super) opened: Vec<String>,
     pub(super) range: VirtualIpRange,
     /// A declared home leaves this host out.
     pub(super) has_exclusions: bool,
@@ -112,14 +110,6 @@ pub(super) fn reports(facts: &Facts<'_>) -> Vec<CheckReport> {
     for (name, how) in facts.crashed.iter().take(MAX_LISTED) {
         let found = format!("container {name} {how}, and its service has no ready instance");
         reports.push(CheckReport::warning(CHECK, found, "`starling logs` shows its last output"));
-    }
-    if !facts.opened.is_empty() {
-        let found = format!("starling.port opens the internal networks of {} to all projects", list(&facts.opened));
-        reports.push(CheckReport::warning(
-            CHECK,
-            found,
-            "add the label starling.private: \"true\", or \"false\" if you mean that",
-        ));
     }
     reports.extend(inventory.damaged_files.iter().map(crate::state_files::report));
 

@@ -38,8 +38,6 @@ pub(super) struct Labels {
     pub(super) limit: ConcurrencyLimit,
     pub(super) public: Option<PublicNames>,
     pub(super) reach: Reach,
-    /// The container has only internal networks, and would be private without `starling.port`.
-    pub(super) is_opened_by_port: bool,
     /// The container's volumes have the same data as those of the other instances.
     pub(super) is_replicated: bool,
     /// Why the container is only a client, although no label says so.
@@ -94,17 +92,16 @@ impl Labels {
         let public = label("public").map(str::parse::<PublicNames>).transpose();
         let public = public.map_err(|error| invalid("public", error.to_string()))?;
 
-        // The mesh opens what the container's networks have closed only if a label asks for that.
         let is_offered = label("port").is_some() || public.is_some();
         let is_internal = container.networks.iter().all(|network| network.is_internal);
         let is_isolated = !is_offered && container.networks.iter().all(|network| network.is_isolated);
-        let reach = match flag("private")?.unwrap_or(is_internal && !is_offered) {
+
+        // The engine keeps other projects and hosts away from a container, so the mesh admits them only if a label says so.
+        let reach = match flag("private")?.unwrap_or(public.is_none()) {
             true if is_internal => Reach::Confined,
             true => Reach::Private,
             false => Reach::Mesh,
         };
-
-        let is_opened_by_port = is_internal && is_offered && public.is_none() && label("private").is_none();
 
         let mut ports = match label("port") {
             Some("none") => Vec::new(),
@@ -149,7 +146,6 @@ impl Labels {
             limit,
             public,
             reach,
-            is_opened_by_port,
             is_replicated: flag("replicated")?.unwrap_or(false),
             without_ports,
         }))
@@ -272,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_networks_stay_closed_unless_a_label_opens_them() {
+    fn container_is_private_unless_a_label_opens_it() {
         let routed = network(false, false);
         let internal = network(true, false);
         let isolated = network(false, true);
@@ -281,14 +277,14 @@ mod tests {
 
         for (labels, networks, expected) in [
             (&[][..], vec![internal.clone()], (Reach::Confined, 3)),
-            (&[], vec![internal.clone(), routed.clone()], (Reach::Mesh, 3)),
-            (&[port], vec![internal.clone()], (Reach::Mesh, 1)),
-            (&[port, private], vec![internal.clone()], (Reach::Confined, 1)),
+            (&[], vec![internal.clone(), routed.clone()], (Reach::Private, 3)),
+            (&[port], vec![internal.clone()], (Reach::Confined, 1)),
+            (&[port], vec![routed.clone()], (Reach::Private, 1)),
             (&[("starling.private", "false")], vec![internal.clone()], (Reach::Mesh, 3)),
             (&[("starling.public", "a.example"), port], vec![internal], (Reach::Mesh, 1)),
-            (&[private], vec![routed], (Reach::Private, 3)),
-            (&[], vec![isolated.clone()], (Reach::Mesh, 0)),
-            (&[port], vec![isolated], (Reach::Mesh, 1)),
+            (&[("starling.public", "a.example"), port, private], vec![routed], (Reach::Private, 1)),
+            (&[], vec![isolated.clone()], (Reach::Private, 0)),
+            (&[port], vec![isolated], (Reach::Private, 1)),
         ] {
             let read = Labels::of(&container(labels, &networks)).unwrap().unwrap();
             assert_eq!((read.reach, read.ports.len()), expected, "{labels:?} {networks:?}");

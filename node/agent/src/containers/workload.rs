@@ -13,6 +13,7 @@ use starling_proto::{
     SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL, UNCHECKED_LABEL, VERSION_LABEL, VOLUMES_LABEL, label_value,
 };
 use starling_proxy::inbound::Readiness;
+use starling_proxy::outbound::{ContainerNetworks, ContainerReach, NETWORKS_LABEL};
 use starling_proxy::{ClusterPort, Upstream};
 
 use super::labels::{Labels, PortMapping, Reach};
@@ -26,10 +27,8 @@ pub(super) struct Workload {
     pub(super) instance: Option<Instance>,
     /// The namespace of its Compose project.
     pub(super) project: Option<String>,
-    /// The container serves and calls only its own namespace, unless a policy allows more.
-    pub(super) is_confined: bool,
-    /// The container has only internal networks, and would be private without `starling.port`.
-    pub(super) is_opened_by_port: bool,
+    /// The instances that the container may call without an Allow rule.
+    pub(super) reach: ContainerReach,
     /// Why the container is only a client, although no label says so.
     pub(super) without_ports: Option<&'static str>,
     ports: Vec<PortMapping>,
@@ -61,8 +60,7 @@ impl Workload {
             service: labels.service,
             instance,
             project: container.compose_service().map(|(project, _)| as_label(project)),
-            is_confined: labels.reach == Reach::Confined,
-            is_opened_by_port: labels.is_opened_by_port,
+            reach: ContainerReach { is_confined: labels.reach == Reach::Confined, networks: networks(container) },
             without_ports: labels.without_ports,
             ports: labels.ports,
             container: container.clone(),
@@ -199,6 +197,13 @@ pub(super) fn instance_name(container: &Container, node: &str) -> InstanceName {
     InstanceName::from_lossy(&format!("{}-{node}", container.name))
 }
 
+/// The networks in which the container can reach other containers.
+pub(super) fn networks(container: &Container) -> ContainerNetworks {
+    ContainerNetworks::named(
+        container.networks.iter().filter(|network| !network.is_isolated).map(|network| network.name.as_str()),
+    )
+}
+
 fn endpoint_labels(container: &Container, labels: &Labels, protocol: Protocol) -> BTreeMap<String, String> {
     let may_share_calls = labels.is_replicated || protocol.is_http() || labels.public.is_some();
     let volumes = (!may_share_calls && !container.volumes.is_empty())
@@ -212,6 +217,7 @@ fn endpoint_labels(container: &Container, labels: &Labels, protocol: Protocol) -
         (TRACEPARENT_LABEL, labels.traceparent.map(|mode| mode.to_string())),
         (PUBLIC_LABEL, labels.public.as_ref().map(ToString::to_string)),
         (PRIVATE_LABEL, (labels.reach != Reach::Mesh).then(|| "true".to_owned())),
+        (NETWORKS_LABEL, Some(networks(container).label())),
         (VOLUMES_LABEL, volumes),
         (REPLICATED_LABEL, labels.is_replicated.then(|| "true".to_owned())),
     ];

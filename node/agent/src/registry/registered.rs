@@ -91,7 +91,9 @@ impl Registrations {
         keys: Registration,
     ) -> Result<Applied, ReloadError> {
         let name = without_default_instance(config, name);
-        read(&self.registry, config, &name, &keys)?.check_host().map_err(ReloadError::Refused)?;
+        let service = read(&self.registry, config, &name, &keys)?;
+        service.check_host().map_err(ReloadError::Refused)?;
+        check_sources(&Instance::of_service(&service, &config.node.name))?;
 
         let mut all = self.all.clone();
         all.insert(name, keys);
@@ -159,6 +161,16 @@ impl From<Refusal> for ReloadError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(format!("{refusal}: {}", refusal.cause.hint()))
     }
+}
+
+/// Refuses an instance that the agent could not connect to.
+fn check_sources(instance: &Instance) -> Result<(), ReloadError> {
+    for (number, port) in instance.ports(0) {
+        if let Err(cause) = instance.endpoint(number, port).application.check_source() {
+            return Err(ReloadError::Refused(format!("{cause}: {}", cause.hint())));
+        }
+    }
+    Ok(())
 }
 
 /// If a registration would take calls from a running instance, waits until its new or changed health checks pass.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport, SharedSigner};
-use starling_policy::{Call, Decision, Policies};
+use starling_policy::{Call, Decision, Policies, Reason};
 use starling_proto::{DirectResult, Finding};
 use starling_routes::{Arrival, Authorizer, LinkTerms, is_transit, origin};
 
@@ -19,7 +19,7 @@ use crate::output::{self, Listing, ago, column};
 /// A call whose decision would change.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Change {
-    /// `allowed` or `denied`; for audited policies `would-deny` or `would-allow`; for routes the destination.
+    /// `allowed`, `denied` or `private`; for audited policies `would-deny` or `would-allow`; for routes the destination.
     pub(super) before: String,
     pub(super) after: String,
     #[serde(flatten)]
@@ -152,11 +152,18 @@ pub(super) fn compare(
             links.before.deleted_link(&links.after, ends(call)).map(|link| format!("link {} is deleted", link.name));
         let by_link = deleted.or_else(|| link_denial(&links.after, call, &arrivals_after));
 
-        let (before, _) = decide(arrivals_before);
+        let stops_being_private = is_private(&arrivals_before) && !is_private(&arrivals_after);
+        let (mut before, _) = decide(arrivals_before);
         let (after, reason) = match by_link {
             Some(reason) if was_carried => ("denied", reason),
             _ => decide(arrivals_after),
         };
+
+        // The call may work now, because a private container also serves the containers in its networks.
+        if stops_being_private && after == "denied" {
+            before = "private";
+        }
+
         (before != after).then(|| Change {
             before: before.to_owned(),
             after: after.to_owned(),
@@ -166,6 +173,10 @@ pub(super) fn compare(
         })
     };
     calls.iter().filter_map(change).collect()
+}
+
+fn is_private(arrivals: &[Arrival]) -> bool {
+    arrivals.iter().filter_map(|arrival| arrival.decision.as_ref()).any(|decision| decision.reason == Reason::Private)
 }
 
 pub(super) fn compare_direct(before: &Policies, after: &Policies, call: &DirectCallReport) -> Option<Change> {

@@ -94,8 +94,6 @@ pub struct Call {
     pub(crate) protocol: String,
     pub(crate) refused_by: String,
     pub(crate) limited_by: String,
-    /// For clients of an ingress without `source`: the service whose identity their calls carry, if any.
-    sent_as: String,
     pub(crate) is_ingress: bool,
     pub(crate) is_plaintext: bool,
     /// Nodes that sent the calls.
@@ -198,7 +196,6 @@ impl Mesh {
         for response in responses {
             mesh.add_response(response, &mut received);
         }
-        mesh.join_ingress_calls();
 
         for (pair, call) in &mut mesh.calls {
             if let Some(received) = received.remove(pair) {
@@ -260,7 +257,7 @@ impl Mesh {
     /// Statistics and caller identity of a pair.
     pub fn call_stats(&self, pair: &Pair, call: &Call) -> CallStats {
         let domain = &self.catalog.mesh;
-        let source = if call.sent_as.is_empty() { &pair.source } else { &call.sent_as };
+        let source = &pair.source;
         let identity = if source == UNKNOWN {
             let nodes = call.callers.iter().take(3).map(|node| format!("spiffe://{domain}/node/{node}"));
             nodes.collect::<Vec<_>>().join(", ") + if call.callers.len() > 3 { ", ..." } else { "" }
@@ -307,7 +304,6 @@ impl Mesh {
             }
             set_if_known(&mut call.refused_by, route.refused_by);
             set_if_known(&mut call.limited_by, route.limited_by);
-            set_if_known(&mut call.sent_as, route.sent_as);
 
             if !id.inbound {
                 call.callers.insert(node.clone());
@@ -327,25 +323,6 @@ impl Mesh {
         let received = by_service.into_iter().map(|(service, program)| (service, program.traffic));
         let tcp = received.filter(|(_, traffic)| traffic.tcp.is_some()).collect();
         self.nodes.insert(node, NodeState { elapsed, certificate_problem, programs, attempts, ejections, tcp });
-    }
-
-    /// Joins both ends of the calls through an ingress. The called nodes report them under the identity in `sent_as`.
-    fn join_ingress_calls(&mut self) {
-        let renamed = self.calls.iter().filter(|(_, call)| !call.sent_as.is_empty());
-        let pairs: Vec<_> =
-            renamed.map(|(pair, call)| (pair.clone(), Pair::new(&call.sent_as, &pair.destination))).collect();
-
-        for (sent, received) in pairs {
-            let Some(as_received) = self.calls.get(&received).cloned() else { continue };
-            if as_received.callers.is_empty() {
-                self.calls.remove(&received);
-            }
-
-            let call = self.calls.entry(sent).or_default();
-            set_if_known(&mut call.refused_by, as_received.refused_by);
-            set_if_known(&mut call.limited_by, as_received.limited_by);
-            call.servers.extend(as_received.servers);
-        }
     }
 
     /// The programs of a node, by service and endpoint. An instance without its own counts gets those in `by_service`,

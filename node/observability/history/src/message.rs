@@ -362,9 +362,6 @@ pub struct RouteReport {
     /// For TCP connections, once their usual response time is known.
     #[prost(message, optional, tag = "19")]
     pub tcp: Option<TcpReport>,
-    /// For clients of an ingress without `source`: the service whose identity their calls carry, if any.
-    #[prost(string, tag = "20")]
-    pub sent_as: String,
     /// Time of the last response of the program.
     #[prost(uint64, tag = "21")]
     pub last_response: u64,

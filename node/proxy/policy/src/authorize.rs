@@ -196,7 +196,7 @@ impl fmt::Display for Reason {
             }
             Self::NoRule(documents) => write!(f, "no Allow rule of {documents} matches"),
             Self::Default => f.write_str("the default of the mesh"),
-            Self::Private => f.write_str("the container is private to its namespace, and no Allow rule matches"),
+            Self::Private => f.write_str("the container is private to its namespace and to the containers in its networks; the label starling.private: \"false\" admits all callers"),
         }
     }
 }

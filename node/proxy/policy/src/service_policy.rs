@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use starling_documents::{DefaultAction, Store};
-use starling_proto::{DirectResult, PortGuard, Protocol, ServiceName, ServicePatterns};
+use starling_documents::{DefaultAction, MeshLink, Store};
+use starling_proto::{DirectResult, LinkName, PortGuard, Protocol, ServiceName, ServicePatterns};
 
 use crate::authorization_policy::{AuthorizationPolicy, KIND, PolicyDefect};
 use crate::authorize::{Action, Decision, Mode, Reason, RuleName};
@@ -326,6 +326,8 @@ pub struct Policies {
     all: Vec<Arc<AuthorizationPolicy>>,
     default: DefaultAction,
     audits_ports: bool,
+    /// The names of the mesh's links.
+    links: Vec<String>,
 }
 
 impl Policies {
@@ -336,7 +338,14 @@ impl Policies {
         let in_effect = store.effective_of(KIND);
         let all = in_effect.filter_map(|found| AuthorizationPolicy::of_document(found.document).map(Arc::new));
         let audits_ports = store.mesh().is_some_and(|mesh| !mesh.spec.all_ports);
-        Self { all: all.collect(), default, audits_ports }
+        let links = MeshLink::all(store).map(|(document, _)| document.name().name.clone()).collect();
+        Self { all: all.collect(), default, audits_ports, links }
+    }
+
+    /// Whether this is the local name of a caller in a linked mesh.
+    #[must_use]
+    pub fn is_foreign(&self, caller: &ServiceName) -> bool {
+        LinkName::in_namespace(caller.namespace()).is_some_and(|link| self.links.iter().any(|name| name == link))
     }
 
     /// The same policies with another one, which replaces the one of the same name.

@@ -354,7 +354,8 @@ impl Authorizer {
     fn arrive(&self, call: &Call<'_>, group: &PortGroup) -> Arrival {
         let quota_siblings = self.index.quota_siblings(call.to, &group.siblings).into_iter().cloned().collect();
         let mut arrival = Arrival { quota_siblings, ..Arrival::new(call, &self.policy(group)) };
-        if self.offered.private.contains(call.to) {
+        let is_foreign = call.from.is_some_and(|caller| self.index.policies().is_foreign(caller));
+        if self.offered.private.contains(call.to) && !is_foreign {
             arrival.decision = Decision::at_private(arrival.decision, call.to, call.from);
         }
         arrival

@@ -19,10 +19,12 @@ use starling_host::{capture, dial};
 use starling_http::hop_body::HopBodyError;
 use starling_http::http1::{InvalidFraming, InvalidResponse};
 use starling_http::{Failure, Stream};
+use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, SpiffeId};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Notify;
 
+use super::source::{NoSourceAddress, Source};
 use crate::links::Import;
 
 /// Timeouts of the attempts to connect to a local application: 4 attempts within 1 s. An application whose accept queue
@@ -133,9 +135,15 @@ impl Application {
         Self { caller: Some(VisibleCaller { ip, netns: Some(netns) }), ..self.clone() }
     }
 
-    /// The same application, for connections from the address of a calling node. `None` unless its source is `"per-node"`.
-    pub(super) fn called_from_node(&self, node: &SpiffeId) -> Option<Self> {
-        if self.source != Some(SourceAddress::PerNode) {
+    /// The same application, for connections from the address of a calling node. `None` if all callers share an address.
+    pub(super) fn called_from_node(&self, node: &SpiffeId, protocol: v1::Protocol) -> Option<Self> {
+        let is_per_node = match self.source? {
+            SourceAddress::Fixed(_) => false,
+            SourceAddress::PerNode => true,
+            // Requests share one address, and thus one connection pool.
+            SourceAddress::Automatic { .. } => matches!(protocol, v1::Protocol::Tcp | v1::Protocol::Udp),
+        };
+        if !is_per_node {
             return None;
         }
 
@@ -148,16 +156,29 @@ impl Application {
         self.caller.as_ref().map(|caller| caller.ip)
     }
 
-    /// The address to connect from, if one is configured.
+    /// The address to connect from; `None` if the kernel chooses it.
     pub const fn source(&self) -> Option<SourceAddress> {
         self.source
     }
 
-    pub(super) fn source_ip(&self) -> Option<IpAddr> {
-        self.source.map(|source| match source {
-            SourceAddress::Fixed(ip) => ip,
-            SourceAddress::PerNode => self.caller_ip().unwrap_or(node_sources::OF_AGENT).into(),
-        })
+    /// The same application for health checks. The agent is a local client, so they need no automatic source address.
+    pub(super) fn for_health_checks(&self) -> Self {
+        let source = self.source.filter(|source| !matches!(source, SourceAddress::Automatic { .. }));
+        self.clone().with_source(source)
+    }
+
+    /// Checks that this host has an address from which the agent may connect to the application.
+    pub fn check_source(&self) -> Result<(), NoSourceAddress> {
+        self.address().map_or(Ok(()), |address| self.connection_source().check(address))
+    }
+
+    fn connection_source(&self) -> Source {
+        Source { setting: self.source, caller: self.caller_ip() }
+    }
+
+    /// Makes one attempt to connect to an address of the application's host.
+    pub(super) async fn connect_to(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        self.connection_source().connect(address, |source| dial::connect_from(source, address)).await
     }
 
     /// Unique number of the application in this process.
@@ -203,13 +224,17 @@ impl Application {
         let address = self.address().ok_or(io::ErrorKind::Unsupported)?;
         let unspecified =
             if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-        let socket = UdpSocket::bind(SocketAddr::new(self.source_ip().unwrap_or(unspecified), 0)).await?;
-        if address.is_ipv4() {
-            socket.set_ttl(starling_host::marks::AGENT_TTL)?;
-        }
 
-        socket.connect(address).await?;
-        Ok(socket)
+        let connect = |source: Option<IpAddr>| async move {
+            let socket = UdpSocket::bind(SocketAddr::new(source.unwrap_or(unspecified), 0)).await?;
+            if address.is_ipv4() {
+                socket.set_ttl(starling_host::marks::AGENT_TTL)?;
+            }
+
+            socket.connect(address).await?;
+            Ok(socket)
+        };
+        self.connection_source().connect(address, connect).await
     }
 
     /// Time after which connecting to a dead address fails.
@@ -298,7 +323,7 @@ impl Application {
             return true;
         }
 
-        let connected = dial::connect_from(self.source_ip(), SocketAddr::new(ip, HOST_PROBE_PORT)).await;
+        let connected = self.connect_to(SocketAddr::new(ip, HOST_PROBE_PORT)).await;
         connected.err().is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
@@ -307,9 +332,9 @@ impl Application {
         let connect = || async move {
             match &self.caller {
                 Some(VisibleCaller { ip, netns: Some(netns) }) => capture::connect_as(netns, *ip, address).await,
-                _ => match (dial::connect_from(self.source_ip(), address).await, self.fallback) {
+                _ => match (self.connect_to(address).await, self.fallback) {
                     (Err(error), Some(ip)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                        dial::connect_from(self.source_ip(), SocketAddr::new(ip, address.port())).await
+                        self.connect_to(SocketAddr::new(ip, address.port())).await
                     }
                     (connected, _) => connected,
                 },

@@ -14,8 +14,10 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Hold, Protocol, ServiceName};
 use starling_telemetry::{Direction, Peer, RequestRecord, Telemetry};
 
+use super::guests;
 use super::local_endpoint::LocalEndpoint;
 use crate::protection::{self, Parent};
+use crate::state::ProxyState;
 
 /// A request as its client sent it, before a route led it to another service.
 #[derive(Debug)]
@@ -35,6 +37,7 @@ pub(super) struct AdmittedStream {
     pub(super) method: Bytes,
     pub(super) target: Bytes,
     parent_call: Option<Arc<ParentCall>>,
+    is_guest: bool,
     /// The stream ends if its endpoint gets a stronger hold.
     pub(super) tolerated_hold: Hold,
 }
@@ -48,6 +51,8 @@ pub(super) struct Stream<'s> {
     method: &'s Bytes,
     target: &'s Bytes,
     parent_call: Option<&'s Arc<ParentCall>>,
+    /// The endpoint admits the caller although it is private.
+    is_guest: bool,
 }
 
 static NOTHING: Bytes = Bytes::new();
@@ -55,8 +60,9 @@ static NOTHING: Bytes = Bytes::new();
 impl AdmittedStream {
     /// Evaluates the policies; `None` if none applies to the stream.
     pub(super) fn decide(&self) -> Option<Decision> {
-        let Self { peer, permit, endpoint, method, target, parent_call, .. } = self;
-        Stream { peer, permit, endpoint, method, target, parent_call: parent_call.as_ref() }.decide()
+        let Self { peer, permit, endpoint, method, target, parent_call, is_guest, .. } = self;
+        Stream { peer, permit, endpoint, method, target, parent_call: parent_call.as_ref(), is_guest: *is_guest }
+            .decide()
     }
 }
 
@@ -70,11 +76,16 @@ impl<'s> Stream<'s> {
         // A TCP or UDP stream can carry any request, so policies ignore the method and target in its head.
         let is_opaque = matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
         let (method, target) = if is_opaque { (&NOTHING, &NOTHING) } else { (&head.method, &head.target) };
-        Self { peer, permit, endpoint, method, target, parent_call: None }
+        Self { peer, permit, endpoint, method, target, parent_call: None, is_guest: false }
     }
 
     pub(super) const fn routed_from(self, parent_call: Option<&'s Arc<ParentCall>>) -> Self {
         Self { parent_call, ..self }
+    }
+
+    /// Lets a private endpoint serve the callers that its owner has admitted without a policy.
+    pub(super) fn with_guests(self, state: &ProxyState) -> Self {
+        Self { is_guest: guests::is_guest(state, self.peer, self.permit.source(), self.endpoint), ..self }
     }
 
     pub(super) fn to_admitted(self, tolerated_hold: Hold) -> AdmittedStream {
@@ -85,6 +96,7 @@ impl<'s> Stream<'s> {
             method: self.method.clone(),
             target: self.target.clone(),
             parent_call: self.parent_call.cloned(),
+            is_guest: self.is_guest,
             tolerated_hold,
         }
     }
@@ -100,7 +112,7 @@ impl<'s> Stream<'s> {
 
     fn own_decision(&self) -> Option<Decision> {
         let decision = self.endpoint.policy.decide(|| self.request(self.target, self.endpoint.port));
-        if self.endpoint.is_private {
+        if self.endpoint.is_private && !self.is_guest {
             return Decision::at_private(decision, &self.endpoint.service, self.permit.source());
         }
         decision
@@ -150,7 +162,8 @@ impl<'s> Stream<'s> {
 
         self.log(telemetry, &decision);
         if decision.reason == Reason::Private {
-            return Err(Failure::new(ErrorCode::Denied, format!("{service} is private to its namespace")));
+            let hint = "to admit all callers, give its containers the label starling.private: \"false\"";
+            return Err(Failure::new(ErrorCode::Denied, format!("{service} is private to its namespace: {hint}")));
         }
         Err(self.denial(service))
     }

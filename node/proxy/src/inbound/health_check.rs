@@ -11,7 +11,6 @@ use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use prost::Message;
 use starling_balancing::HealthCheckPolicy;
 use starling_config::{Health, Probe, SourceAddress};
-use starling_host::dial;
 use starling_host::sock_diag::{self, Transport};
 use starling_http::http1::put_header;
 use starling_proto::Protocol;
@@ -125,7 +124,7 @@ impl HealthCheck {
             return false;
         }
 
-        let connecting = dial::connect_from(self.application.source_ip(), address);
+        let connecting = self.application.connect_to(address);
         match tokio::time::timeout(HealthCheckPolicy::PASSIVE.timeout, connecting).await {
             Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
             // The kernel chose the probed port as the source, so the probe connected to itself: the port is closed. Close

@@ -178,7 +178,11 @@ impl LocalEndpoint {
 
     /// The endpoint's health check, which can run before the endpoint is offered.
     pub fn health_check(&self) -> HealthCheck {
-        HealthCheck { application: self.application.clone(), protocol: self.protocol, settings: self.health.clone() }
+        HealthCheck {
+            application: self.application.for_health_checks(),
+            protocol: self.protocol,
+            settings: self.health.clone(),
+        }
     }
 
     /// Whether this node enforces its health check.

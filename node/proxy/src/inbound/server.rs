@@ -135,13 +135,14 @@ async fn serve_stream(
         head.upgrade.clear();
     }
 
-    let application_for_caller = if let Some(application) = endpoint.application.called_from_node(&peer.spiffe) {
-        Some(Box::new(application))
-    } else if let Some(caller) = CallerAddress::of_stream(&head) {
-        out_of_line(|| application_for(context, &peer, caller, &endpoint.application)).await
-    } else {
-        None
-    };
+    let application_for_caller =
+        if let Some(application) = endpoint.application.called_from_node(&peer.spiffe, head.protocol()) {
+            Some(Box::new(application))
+        } else if let Some(caller) = CallerAddress::of_stream(&head) {
+            out_of_line(|| application_for(context, &peer, caller, &endpoint.application)).await
+        } else {
+            None
+        };
     let versions = context.state.discovery.routes.versions_of(&head.headers, &endpoint.service);
     let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
 
@@ -383,7 +384,8 @@ fn admit(
         Arc::new(ParentCall { port, target: target.clone(), parent })
     });
 
-    let stream = authorization::Stream::new(peer, &permit, &endpoint, head).routed_from(parent_call.as_ref());
+    let stream =
+        authorization::Stream::new(peer, &permit, &endpoint, head).routed_from(parent_call.as_ref()).with_guests(state);
     let tolerated_hold = hold_status::tolerated_by(head);
     // Registered first, so that no change of the policies or the holds is missed.
     slot.on_admitted(stream.to_admitted(tolerated_hold));

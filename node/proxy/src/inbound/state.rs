@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use arc_swap::ArcSwap;
 use starling_proto::{TraceparentMode, clock};
 
+use super::guests::LocalContainers;
 use super::http1_client::Http1Pools;
 use super::local_services::LocalServices;
 use super::start_gate::StartGate;
@@ -21,6 +22,8 @@ pub struct InboundState {
     pub traceparent: ArcSwap<TraceparentMode>,
     /// The pods of this node that see the addresses of their callers.
     pub pod_networks: PodNetworks,
+    /// The labelled containers of this host.
+    pub containers: ArcSwap<LocalContainers>,
     /// The idle connections to the services.
     pub(super) http1_pools: Http1Pools,
     /// Changes with every start, so that peers discard the load that they know of this node.
@@ -35,6 +38,7 @@ impl InboundState {
             start_gate: Arc::default(),
             traceparent: ArcSwap::from_pointee(TraceparentMode::Off),
             pod_networks: PodNetworks::default(),
+            containers: ArcSwap::default(),
             http1_pools: Http1Pools::default(),
             epoch: u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or(0),
         }

@@ -95,6 +95,7 @@ async fn deny_on_use(inbound: &InboundRequest, mut send: SendHalf, mut recv: Rec
 
 fn policy_view(inbound: &InboundRequest) -> authorization::Stream<'_> {
     authorization::Stream::new(&inbound.peer, &inbound.permit, &inbound.endpoint, &inbound.head)
+        .with_guests(&inbound.context.state)
 }
 
 /// Records the decision of the policies on a speculative connection, and applies its quota and its connection limit.

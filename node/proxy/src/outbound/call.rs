@@ -491,7 +491,7 @@ fn into_proxy_response(
             let stream = OpenStream {
                 hop: relay::Hop::new(*send, recv),
                 primary: PrimaryWatch::new(context, to.pinned(), pick.endpoint()),
-                end: resume::client_end(head.tunnel, request_head.summary(), request_head.caller, pick.endpoint()),
+                end: resume::client_end(head.tunnel, request_head.summary(), pick.endpoint()),
                 pick,
             };
             let tunnel =

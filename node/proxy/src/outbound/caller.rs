@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::Version;
 use http::uri::PathAndQuery;
 use starling_connection::Activity;
+use starling_host::container_bridge;
 use starling_host::netns::Netns;
 use starling_http::RequestHead;
 use starling_http::error_response::ErrorFormat;
@@ -16,21 +17,17 @@ use starling_telemetry::{Direction, InheritedContext, Peer, RequestObserver, Req
 use tokio::net::TcpStream;
 
 use crate::outbound::session::AuthenticatedConnection;
-use crate::outbound::{Context, ListenerConfig, ListenerKind};
+use crate::outbound::{Context, ListenerConfig, ListenerKind, ListenerRoute, SharedReach};
 
 /// The client of an outbound connection, and the service that it belongs to.
 #[derive(Debug, Clone, Default)]
-#[allow(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(crate) struct Caller {
     /// Service in whose name its requests are sent; `None`: the node itself.
     pub(crate) source: Option<ServiceName>,
-    /// A client of an ingress without `source`. It only borrows the identity of the node's service, so records do not name that.
-    pub(crate) is_anonymous: bool,
     /// A client of an ingress, or of a linked mesh.
     pub(crate) is_outside: bool,
-    /// The client is a container with only internal networks ([`ListenerKind::Container`]). It needs an Allow rule to call a
-    /// service of another namespace.
-    pub(crate) is_confined: bool,
+    /// Set if the client is a container.
+    pub(crate) reach: Option<SharedReach>,
     /// False if the client's agent terminates TLS or HTTP/2 for the client. Such a connection cannot survive a restart, because its
     /// state cannot be passed to the next process.
     pub(crate) can_pause: bool,
@@ -67,17 +64,21 @@ impl Caller {
         listener: &ListenerConfig,
         activity: Activity,
     ) -> Self {
-        let source = listener.source.clone().or_else(|| context.state.settings.load().attestor.source_of(stream));
         // Dual-stack sockets report IPv4 clients as ::ffff:a.b.c.d.
-        let canonical = |peer: SocketAddr| SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let peer = stream.peer_addr().ok().map(|peer| SocketAddr::new(peer.ip().to_canonical(), peer.port()));
+
+        let mut source = listener.source.clone();
+        if source.is_none() && is_local_program(stream, peer, listener) {
+            source = context.state.settings.load().attestor.source_of(stream);
+        }
+
         Self {
             source,
-            is_anonymous: listener.is_ingress() && listener.source.is_none(),
             is_outside: listener.is_ingress(),
-            is_confined: matches!(listener.kind, ListenerKind::Container { is_confined: true }),
+            reach: if let ListenerKind::Container(reach) = &listener.kind { Some(Arc::clone(reach)) } else { None },
             can_pause: true,
             traceparent: None,
-            peer: stream.peer_addr().ok().map(canonical),
+            peer,
             netns: listener.netns.clone(),
             address: listener.netns.as_ref().and_then(|netns| context.state.inbound.pod_networks.caller_address(netns)),
             activity,
@@ -116,10 +117,25 @@ impl Caller {
 
     /// A new record for a request or connection of this client, still without results.
     pub(super) fn record(&self, to: &ServiceName, protocol: Protocol) -> RequestRecord {
-        let source = if self.is_anonymous { None } else { self.source.clone() };
         RequestRecord {
             peer: self.peer.map_or(Peer::Unknown, Peer::Local),
-            ..RequestRecord::new(Direction::Outbound, protocol, source, to.clone())
+            ..RequestRecord::new(Direction::Outbound, protocol, self.source.clone(), to.clone())
         }
+    }
+}
+
+/// Whether the client runs on this host, so that it may belong to one of the node's services.
+fn is_local_program(stream: &TcpStream, peer: Option<SocketAddr>, listener: &ListenerConfig) -> bool {
+    match &listener.kind {
+        ListenerKind::Captured | ListenerKind::Container(_) => true,
+        // An ingress on loopback has a load balancer in front of it.
+        ListenerKind::Route(ListenerRoute::Ingress(_)) => false,
+        ListenerKind::Route(_) | ListenerKind::Socks5 => match peer {
+            Some(peer) if peer.ip().is_loopback() => true,
+            Some(peer) => {
+                stream.local_addr().is_ok_and(|local| container_bridge::is_on_this_host(local.ip(), peer.ip()))
+            }
+            None => stream.local_addr().is_ok_and(|local| local.ip().to_canonical().is_loopback()),
+        },
     }
 }

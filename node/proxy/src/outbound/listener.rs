@@ -173,7 +173,7 @@ pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, live: &LiveL
             let caller = Caller::from_stream(&context, &stream, &listener, activity);
             Stage::last(socks5::serve(context, stream, caller))
         }
-        ListenerKind::Captured | ListenerKind::Container { .. } => match capture::original_destination(&stream) {
+        ListenerKind::Captured | ListenerKind::Container(_) => match capture::original_destination(&stream) {
             Ok(destination) => {
                 dial::enable_redirect_keepalive(&stream);
                 serve_address(context, stream, destination, &listener, Some(live.stop()), activity).await
@@ -232,7 +232,7 @@ async fn serve_address(
             let _ = capture::answer_probe(stream).await;
         }
         Target::UnassignedVip => {}
-        Target::External(_) if matches!(listener.kind, ListenerKind::Container { .. }) => passthrough::reset(&stream),
+        Target::External(_) if matches!(listener.kind, ListenerKind::Container(_)) => passthrough::reset(&stream),
         Target::External(address) => {
             return passthrough::serve(&context, stream, address, listener.netns.as_ref()).await;
         }

@@ -7,6 +7,7 @@ use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::CancellationToken;
 
 use super::Destination;
+use super::SharedReach;
 use crate::ingress::IngressConnection;
 use crate::pods::called_address::CalledAddress;
 
@@ -48,10 +49,7 @@ pub enum ListenerKind {
     Captured,
     /// Like `Captured`, from a container. Nothing passes through, because the node would connect from outside the
     /// container's network.
-    Container {
-        /// The container may call only its own namespace, and the services whose Allow rules match it.
-        is_confined: bool,
-    },
+    Container(SharedReach),
 }
 
 impl ListenerRoute {

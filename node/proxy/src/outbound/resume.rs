@@ -23,7 +23,7 @@ use crate::outbound::detect::guard::Guard;
 use crate::outbound::primary_watch::{self, PrimaryWatch};
 use crate::outbound::tcp_delay::{Delayed, TcpFaults};
 use crate::outbound::waits::Changes;
-use crate::outbound::{Caller, Context, select};
+use crate::outbound::{Context, select};
 use crate::parking::{LocalSocket, Parked, Ticket};
 use crate::relay::{Hop, LocalEnd, MAX_PAUSE_TIME, Paused, Relay, Side, Sink, Source, direct, record_end, stream_ends};
 
@@ -33,7 +33,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const SUCCESSOR_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Describes a tunnel that `head` has opened.
-pub(super) fn client_end(tunnel: u64, head: v1::StreamHeader, caller: &Caller, to: &Endpoint) -> Box<v1::ClientEnd> {
+pub(super) fn client_end(tunnel: u64, head: v1::StreamHeader, to: &Endpoint) -> Box<v1::ClientEnd> {
     let destination = to.key.service.path().to_owned();
     Box::new(v1::ClientEnd {
         tunnel,
@@ -41,7 +41,6 @@ pub(super) fn client_end(tunnel: u64, head: v1::StreamHeader, caller: &Caller, t
         peer: to.spiffe.to_string(),
         peer_id: to.key.node.to_bytes(),
         peer_address: to.address.to_string(),
-        anonymous: caller.is_anonymous,
         ..v1::ClientEnd::default()
     })
 }
@@ -312,12 +311,11 @@ impl<'c> ResumedTunnel<'c> {
 
     pub(super) fn observe(&self, local: LocalEnd<'_>) -> RequestObserver {
         let protocol = if self.is_upgrade() { Protocol::Http } else { Protocol::Tcp };
-        let source = if self.end.anonymous { None } else { self.source.clone() };
         let record = RequestRecord {
             peer: local.socket().and_then(|socket| socket.peer_addr().ok()).map_or(Peer::Unknown, Peer::Local),
             method: Method::from_bytes(&self.head.method).ok(),
             target: self.head.target.clone(),
-            ..RequestRecord::new(Direction::Outbound, protocol, source, self.key.service.clone())
+            ..RequestRecord::new(Direction::Outbound, protocol, self.source.clone(), self.key.service.clone())
         };
 
         let now = Instant::now();

@@ -17,7 +17,7 @@ use crate::outbound::{Caller, Context, Destination};
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
 
-/// Applies the limits of a confined container or the network policies of a pod. Returns the `caller_pod` of the stream header.
+/// Applies the limits of a container's networks, or the network policies of a pod. Returns the `caller_pod` of the stream header.
 #[inline]
 pub(super) fn check_egress(
     context: &Context,
@@ -27,11 +27,13 @@ pub(super) fn check_egress(
     endpoint: &Endpoint,
 ) -> Result<Bytes, Failure> {
     let service = &endpoint.key.service;
-    if caller.is_confined
-        && let Some(source) = caller.source.as_ref().filter(|source| source.namespace() != service.namespace())
+    if let Some(reach) = &caller.reach
+        && let Some(source) = &caller.source
+        && let Some(separation) = reach.load().separation(source, context.state.identity.load().spiffe(), endpoint)
         && !context.state.inbound.services.shared_policies().allows_caller(service, source)
     {
-        let detail = format!("{source} has only internal networks, and no Allow rule of {service} matches it");
+        tracing::debug!(%source, %service, ?separation, "refusing the call of a container");
+        let detail = format!("{}: {}", separation.cause(source, service), separation.hint(source, service));
         return Err(Failure::new(ErrorCode::Denied, detail));
     }
 

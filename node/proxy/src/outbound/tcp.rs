@@ -260,7 +260,7 @@ impl Opener {
             .inspect_err(|failure| select::note_draining(&primary, failure))?;
 
         let handover = context.handover(&connection, endpoint.address, &head);
-        Ok((Hop { handover, ..hop }, resume::client_end(tunnel, head, caller, endpoint)))
+        Ok((Hop { handover, ..hop }, resume::client_end(tunnel, head, endpoint)))
     }
 
     /// Records a failed attempt, and waits until the next one may start. Returns `failure` if there is none.

@@ -42,6 +42,8 @@ pub(crate) struct UdpListener {
     pub(crate) socket: UdpSocket,
     /// Address that programs send to.
     dialed: SocketAddr,
+    /// The datagrams were sent to a virtual IP, which only programs of this host reach.
+    is_redirected: bool,
     /// Closes the socket and all flows: each flow keeps the socket, and thereby the address, in use.
     stop: CancellationToken,
     flows: Mutex<HashMap<SocketAddr, Flow>>,
@@ -60,8 +62,17 @@ struct Flow {
 impl UdpListener {
     pub(crate) fn new(config: UdpSocketConfig) -> io::Result<Self> {
         let UdpSocketConfig { socket, dialed, destination, source, stop } = config;
+        let is_redirected = dialed.is_some();
         let dialed = dialed.map_or_else(|| socket.local_addr(), |dialed| Ok(dialed.into()))?;
-        Ok(Self { destination, source, socket: UdpSocket::from_std(socket)?, dialed, stop, flows: Mutex::default() })
+        Ok(Self {
+            destination,
+            source,
+            socket: UdpSocket::from_std(socket)?,
+            dialed,
+            is_redirected,
+            stop,
+            flows: Mutex::default(),
+        })
     }
 
     /// The service that sends datagrams from `peer`, and the time of this check. The time is `None` if the result cannot
@@ -70,6 +81,10 @@ impl UdpListener {
         if self.source.is_some() {
             return (self.source.clone(), None);
         }
+        if !self.is_redirected && !container_bridge::is_on_this_host(self.dialed.ip(), peer.ip()) {
+            return (None, None);
+        }
+
         let attestor = &context.state.settings.load().attestor;
         (attestor.source_of_datagrams(peer, self.dialed), attestor.has_selectors().then(Instant::now))
     }
@@ -188,7 +203,6 @@ async fn serve_flow(
 ) {
     let caller = Caller {
         source,
-        is_anonymous: false,
         traceparent: None,
         peer: Some(socket.peer),
         netns: None,
@@ -196,7 +210,7 @@ async fn serve_flow(
         activity: Activity::default(),
         authenticated: Arc::default(),
         foreign: None,
-        is_confined: false,
+        reach: None,
         can_pause: false,
         is_outside: false,
     };

@@ -173,6 +173,7 @@ fn unprivileged_agent_needs_capture_keep_and_an_exempt_user() {
 #[test]
 fn shut_port_is_closed_to_other_hosts_and_open_to_the_mesh() {
     let (mesh, _orders) = mesh("shut", |number, config| {
+        config.set("proxy.http", "127.0.0.1:4140");
         if number == 1 {
             config.service("plain", "127.0.0.1:9000").port(90);
         }
@@ -238,6 +239,7 @@ fn caller_is_identified_by_listener_user_or_cgroup() {
     let group = format!("/starling-{}/jobs", std::process::id());
     let (mesh, _orders) = mesh("attest", |number, config| {
         if number == 0 {
+            config.set("proxy.socks5", "127.0.0.1:4141");
             config.service("web", "127.0.0.1:7001").set("user", "4001");
             config.service("api", "127.0.0.1:7002").set("user", 4002);
             config.service("jobs", "127.0.0.1:7003").set("cgroup", group.as_str());

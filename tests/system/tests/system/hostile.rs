@@ -19,6 +19,7 @@ const REQUESTS: &str = include_str!("hostile/requests.py");
 /// Host 0 calls `orders` on host 1. Host 2 is a member without services.
 fn mesh(name: &str) -> (MeshOfHosts, Process) {
     let mesh = MeshPlan::new(name, 3).unprivileged().captured().start(|number, node| {
+        node.set("proxy.http", "127.0.0.1:4140");
         if number == 1 {
             node.service("orders", "127.0.0.1:8080").protocol("http").port(80);
         }

@@ -124,6 +124,7 @@ fn neighbours_reach_no_loopback_address_of_an_agent() {
     let mesh = MeshPlan::new("neighbour", 2).start(|number, config| {
         config.service("orders", "127.0.0.1:8080").port(80);
         if number == 0 {
+            config.set("proxy.http", "127.0.0.1:4140").set("proxy.socks5", "127.0.0.1:4141");
             config.listener("127.0.0.1:9001", "orders");
         }
     });

@@ -56,7 +56,7 @@ fn code(host: &Host, arguments: [&str; 5]) -> String {
 
 fn mesh(name: &str, unknown: &'static str) -> (MeshOfHosts, [Process; 2]) {
     let mut mesh = MeshPlan::new(name, 2).seeds(2).prepare(|number, config| {
-        config.set("capture.unknown", unknown);
+        config.set("capture.unknown", unknown).set("proxy.socks5", "127.0.0.1:4141");
         if number == 1 {
             config.service("orders", "127.0.0.1:8080").port(80);
             config.service("db", "127.0.0.1:3306").protocol("tcp");

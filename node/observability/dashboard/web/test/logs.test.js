@@ -23,7 +23,6 @@ identity.dir = "${work}/identity"
 mesh.advertise = "127.84.0.1"
 admin = { listen = "127.84.0.1:4191", socket = "${work}/admin.sock" }
 dns.listen = "off"
-proxy = { http = "off", socks5 = "off" }
 capture.listen = "off"
 service = [{ name = "orders", address = "127.84.0.1:8080", log = "${work}/orders.log" }]
 `;

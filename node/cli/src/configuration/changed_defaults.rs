@@ -1,0 +1,48 @@
+//! The part of `validate --restart` that runs beside an agent of 0.5.0: which working calls would the new defaults refuse?
+//!
+//! Every line that a hint suggests is valid in 0.5.0, so that users can apply it first, and can roll back.
+
+mod containers;
+mod proxies;
+mod settings;
+
+use serde_json::json;
+use starling_admin::Client;
+use starling_config::Loaded;
+
+use crate::args::Global;
+use crate::failure::{Exit, Failure};
+use crate::output::{self, Format, counted, print_document};
+use crate::runtime::block_on;
+
+starling_proto::until_protocol!(6, "delete `changed_defaults`, and the note on new defaults in the package's scripts");
+
+/// Prints what has to change before the upgrade, and fails if there is anything.
+pub(super) fn check(global: &Global, loaded: &Loaded) -> Result<(), Failure> {
+    let client = Client::new(&loaded.config.admin.socket, global.timeout);
+    let Ok(status) = block_on(async { Ok(client.status().await?) }) else { return Ok(()) };
+    if status.protocol != 0 {
+        return Ok(());
+    }
+
+    let mut findings = settings::check(loaded, &settings::registrations(&loaded.config)?);
+    findings.extend(proxies::check(loaded, &status.ways));
+    findings.extend(block_on(containers::check(&client))?);
+    if findings.is_empty() {
+        return Ok(());
+    }
+
+    if matches!(global.output, Format::Json | Format::Yaml) {
+        let problems = findings.iter().map(
+            |finding| json!({ "place": finding.place, "key": "", "problem": finding.message, "hint": finding.hint }),
+        );
+        print_document(global.output, &json!({ "valid": false, "problems": problems.collect::<Vec<_>>() }))?;
+    } else {
+        findings.iter().for_each(output::report_multiline);
+    }
+
+    let cause =
+        format!("the defaults of this release may refuse calls that work now: {}", counted(findings.len(), "problem"));
+    let hint = "make these changes, and run `starling reload`; the next start of the agent applies the new defaults in any case";
+    Err(Failure::new(Exit::Failed, cause, hint))
+}
