@@ -91,6 +91,26 @@ def test_program_with_a_proxy_variable_is_named(mesh):
     assert "sleep (process" in host.attempt(STARLING, "validate", "--restart").stderr
 
 
+def test_call_that_another_name_of_its_port_would_deny_is_listed_until_a_rule_allows_it(mesh):
+    host = mesh.add("a", ["web", "staging/*", "job"], binary=mesh.ca_binary)
+    web.start_nginx(host, "served", 8080)
+    services = "".join(f'[[service]]\nname = "{name}"\naddress = "127.0.0.1:8080"\nsource_address = "127.0.0.1"\n' for name in ("web", "web.staging"))
+    host.write("/etc/starling/conf.d/web.toml", services + '[[listener]]\naddress = "127.0.0.1:9000"\nservice = "web.staging"\nsource = "job"\n')
+    host.start_agent()
+
+    def allow(*callers):
+        spec = {"services": ["web"], "rules": [{"from": [{"service": caller}]} for caller in callers]}
+        policy = {"apiVersion": "starling/v1", "kind": "AuthorizationPolicy", "metadata": {"name": "web"}, "spec": spec}
+        host.run("starling", "apply", "-f", "-", "--dir", mesh.ca, stdin=json.dumps(policy))
+
+    allow("front")
+    until("the call succeeds", lambda: "served" in host.attempt("curl", "--silent", "http://127.0.0.1:9000/").stdout)
+    until("it is listed", lambda: "{ from: [{ service: job.default }] }" in host.attempt(STARLING, "validate", "--restart").stderr)
+
+    allow("front", "job.default")
+    assert hints(host) == []
+
+
 def test_recent_calls_of_containers_are_listed_until_they_are_permitted(mesh):
     engine = add_host(mesh, "a", Docker, mesh.search_path, binary=mesh.ca_binary)
     host = engine.host

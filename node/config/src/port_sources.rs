@@ -5,17 +5,9 @@ use starling_host::capture::node_sources;
 use super::config::Config;
 use super::ports::ServicePort;
 use super::schema::Diagnostics;
-use super::service::Service;
 use super::source_address::SourceAddress;
 
 impl Config {
-    /// Whether a port or `[defaults]` has `source_address = "per-node"`.
-    #[must_use]
-    pub fn has_per_node_sources(&self) -> bool {
-        let of_ports = self.services.iter().flat_map(Service::all_ports).filter_map(|port| port.source_address);
-        of_ports.chain(self.defaults.source_address).any(|source| source == SourceAddress::PerNode)
-    }
-
     /// The source address for programs on loopback that have none. `None` if the node listens only on loopback, so that
     /// all its callers are on this host.
     fn automatic_source(&self) -> Option<SourceAddress> {
@@ -49,8 +41,8 @@ pub(crate) fn resolve(config: &mut Config, diagnostics: &Diagnostics<'_>) {
         }
     }
 
-    if config.has_per_node_sources() && node_sources::RANGE.contains(&config.dns.vip_range.net()) {
-        let cause = format!("overlaps {}, the range of per-node source addresses", node_sources::RANGE);
+    if node_sources::RANGE.contains(&config.dns.vip_range.net()) {
+        let cause = format!("overlaps {}, the range of the agent's source addresses", node_sources::RANGE);
         diagnostics.report(diagnostics.key("dns.vip_range").problem(cause, "choose a range such as 240.77.0.0/16"));
     }
 }
@@ -93,8 +85,8 @@ mod tests {
     }
 
     #[test]
-    fn virtual_ips_may_not_overlap_per_node_addresses() {
-        let errors = Files::new(&format!("dns.vip_range = '247.1.0.0/16'\ndefaults.{PER_NODE}")).errors();
+    fn virtual_ips_may_not_overlap_source_addresses() {
+        let errors = Files::new("dns.vip_range = '247.1.0.0/16'").errors();
         assert!(errors.contains("dns.vip_range: overlaps 247.0.0.0/8"), "{errors}");
     }
 

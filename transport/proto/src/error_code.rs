@@ -7,7 +7,7 @@ use std::fmt;
 pub enum Processed {
     /// Certainly not: it may be retried with any method.
     No,
-    /// Possibly: it may be retried only if it is idempotent.
+    /// Possibly: it may be retried only if it is safe or repeatable.
     Maybe,
 }
 

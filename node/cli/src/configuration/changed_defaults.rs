@@ -5,10 +5,12 @@
 mod containers;
 mod proxies;
 mod settings;
+mod siblings;
 
 use serde_json::json;
 use starling_admin::Client;
 use starling_config::Loaded;
+use starling_policy::Policies;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
@@ -27,7 +29,11 @@ pub(super) fn check(global: &Global, loaded: &Loaded) -> Result<(), Failure> {
 
     let mut findings = settings::check(loaded, &settings::registrations(&loaded.config)?);
     findings.extend(proxies::check(loaded, &status.ways));
-    findings.extend(block_on(containers::check(&client))?);
+
+    let documents = block_on(async { Ok(client.signed_documents().await?) })?;
+    let policies = Policies::of_store(&starling_apply::store_of(&documents)?);
+    findings.extend(block_on(containers::check(&client, &policies))?);
+    findings.extend(block_on(siblings::check(&client, &status.node.name, policies))?);
     if findings.is_empty() {
         return Ok(());
     }

@@ -124,8 +124,8 @@ pub struct CallProfile {
     pub priority: Priority,
     /// `None`: no other backend could take the call when this backend was chosen.
     pub failover: Option<Failover>,
-    /// The call may wait for a program that is gone. A stream must not: its client would be refused without the mesh, and may
-    /// have a fallback.
+    /// The call may wait for a program that is gone. A stream does so only if its client has sent data: it would be refused
+    /// without the mesh, and may have a fallback.
     pub awaits_program: bool,
 }
 

@@ -240,7 +240,7 @@ async fn admit_stream(
         if admitted.endpoint.is_strict() {
             out_of_line(|| admitted.endpoint.require_healthy()).await.map_err(refusal)?;
             if !head.method.is_empty() {
-                // Callers retry an idempotent request after this code.
+                // Callers retry a safe request after this code.
                 send.set_drop_code(ErrorCode::UpstreamReset);
             }
         }
@@ -307,7 +307,7 @@ async fn hold_back(context: &Context, peer: &PeerIdentity) -> Result<DrainHold, 
     if !start_gate.is_open() {
         let waited = select(Box::pin(start_gate.opened(is_own)), Box::pin(drain.closing())).await;
         if matches!(waited, Either::Left((false, _))) {
-            let failure = Failure::new(ErrorCode::NotServedHere, "this node has not received the mesh's policies yet");
+            let failure = Failure::new(ErrorCode::NotServedHere, super::StartGate::LOCK_REASON);
             return Err(Refusal { failure, held_back: None });
         }
     }

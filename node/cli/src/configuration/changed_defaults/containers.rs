@@ -13,7 +13,7 @@ const HISTORY_SECONDS: u64 = 3_600;
 /// The source of a call without a calling service.
 const UNKNOWN: &str = "unknown";
 
-pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, Failure> {
+pub(super) async fn check(client: &Client, policies: &Policies) -> Result<Vec<Finding>, Failure> {
     let containers = starling_containers::known_containers()
         .map_err(|error| Failure::failed(format!("the containers of this host cannot be read: {error}")))?;
     if containers.is_empty() {
@@ -30,7 +30,6 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, Failure> {
         }
     }
 
-    let policies = Policies::of_store(&starling_apply::store_of(&client.signed_documents().await?)?);
     let finding = |call: &CallStats| {
         let service: ServiceName = call.destination.parse().ok()?;
         let source: ServiceName = call.source.parse().ok()?;
