@@ -202,7 +202,8 @@ def test_host_serves_after_a_reboot_with_a_late_network(a, b, network):
 
 
 def test_reload_opens_a_port(a, b):
-    b.shell("sed -i '/^shut = /d' /etc/starling/starling.toml && systemctl reload starling")
+    b.shell("sed -i '/^shut = /d' /etc/starling/starling.toml")
+        machine.shell("systemctl reload starling-shut && systemctl reload starling")
     until("the port of b is open", lambda: get(a, f"http://{b.address}:{SHUT}/"))
 
 

@@ -1,13 +1,15 @@
 //! The changed defaults that the configuration and the registrations show.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::iter::once;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::{fs, io};
 
 use starling_admin::Registration;
 use starling_config::{Config, Loaded, Service, ServicePort, SourceAddress, read_service};
-use starling_host::capture::node_sources;
+use starling_host::capture::{self, node_sources};
 use starling_host::container_bridge;
+use starling_host::loopback::default_route_addresses;
 use starling_proto::{Finding, MeshName, ServiceName};
 
 use crate::failure::Failure;
@@ -52,7 +54,7 @@ fn source_addresses(loaded: &Loaded, registered: &[Service]) -> Vec<Finding> {
 
     for (index, service) in loaded.config.services.iter().enumerate() {
         if let Some((cause, port)) = source_problem(service) {
-            let hint = source_hint(&port, |value| format!("write source_address = \"{value}\""));
+            let hint = source_hint(&loaded.config, &port, |source| format!("write source_address = \"{source}\""));
             findings.push(at_key(loaded, &format!("service[{index}].address"), cause, hint));
         }
     }
@@ -60,13 +62,15 @@ fn source_addresses(loaded: &Loaded, registered: &[Service]) -> Vec<Finding> {
     for service in registered {
         let Some((cause, port)) = source_problem(service) else { continue };
 
-        let hint = source_hint(&port, |value| match value {
-            // 0.5.0 accepts this value in a registration only if the configuration has it too.
-            "per-node" => {
-                "write source_address = \"per-node\" in [defaults], reload, and register it without --source-address"
-                    .to_owned()
+        let hint = source_hint(&loaded.config, &port, |source| {
+            if source == SourceAddress::PerNode {
+                // 0.5.0 accepts this value in a registration only if the configuration has it too.
+                format!(
+                    "write source_address = \"{source}\" in [defaults], reload, and register it without --source-address"
+                )
+            } else {
+                format!("register it again with --source-address {source}")
             }
-            value => format!("register it again with --source-address {value}"),
         });
         findings.push(Finding::error_at(format!("registration {}", service.name), cause, hint));
     }
@@ -90,18 +94,24 @@ fn source_problem(service: &Service) -> Option<(String, ServicePort)> {
     })
 }
 
-/// `set` says how to choose a source address.
-fn source_hint(port: &ServicePort, set: impl Fn(&str) -> String) -> String {
-    if port.address.is_ipv6() {
-        return format!("let the program listen on 127.0.0.1 instead; or, if it may trust all callers, {}", set("::1"));
+/// Suggests the address that the new default would choose, or else localhost. `set` says how to choose an address.
+fn source_hint(config: &Config, port: &ServicePort, set: impl Fn(SourceAddress) -> String) -> String {
+    let localhost = if port.address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { port.address.ip() };
+    let trust_all = format!("if it may trust all callers, {}", set(SourceAddress::Fixed(localhost)));
+
+    if port.address.is_ipv4() && capture::is_installed() {
+        return format!(
+            "let the program admit {}, and {}; or, {trust_all}",
+            node_sources::RANGE,
+            set(SourceAddress::PerNode)
+        );
     }
 
-    let range = node_sources::RANGE;
-    format!(
-        "let the program admit {range}, and {}; or, if it may trust all callers, {}",
-        set("per-node"),
-        set("127.0.0.1")
-    )
+    let is_usable = |ip: &IpAddr| ip.is_ipv4() == port.address.is_ipv4() && !ip.is_unspecified() && !ip.is_loopback();
+    match once(config.mesh.bind).chain(default_route_addresses()).find(is_usable) {
+        Some(ip) => format!("let the program admit {ip}, and {}; or, {trust_all}", set(SourceAddress::Fixed(ip))),
+        None => format!("let the program listen on another address; or, {trust_all}"),
+    }
 }
 
 /// Entry points whose clients on other hosts call as the node's only service.
