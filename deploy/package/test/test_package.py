@@ -202,8 +202,7 @@ def test_host_serves_after_a_reboot_with_a_late_network(a, b, network):
 
 
 def test_reload_opens_a_port(a, b):
-    b.shell("sed -i '/^shut = /d' /etc/starling/starling.toml")
-        machine.shell("systemctl reload starling-shut && systemctl reload starling")
+    b.shell("sed -i '/^shut = /d' /etc/starling/starling.toml && systemctl reload starling")
     until("the port of b is open", lambda: get(a, f"http://{b.address}:{SHUT}/"))
 
 
@@ -239,7 +238,8 @@ def test_rolling_upgrade_and_rollback_fail_no_request(a, b, c, packages):
     # The lines that the upgrade from the previous release asks for.
     for machine in a, b, c:
         machine.write("/etc/starling/conf.d/upgrade.toml", '[defaults]\nsource_address = "per-node"\n')
-        machine.shell(f"sed -i '/^\\[\\[ingress/a source = \"{next(iter(SERVICES[machine.name]))}\"' /etc/starling/starling.toml && systemctl reload starling")
+        machine.shell(f"sed -i '/^\\[\\[ingress/a source = \"{next(iter(SERVICES[machine.name]))}\"' /etc/starling/starling.toml")
+        machine.shell("systemctl reload starling-shut && systemctl reload starling")
 
     steps = [(install, packages.current), (change_release, packages.previous), (change_release, packages.current)]
 
