@@ -35,8 +35,8 @@ use starling_host::capture::{DirectReading, HeldLookups, IpProtocol, PodSockets}
 use starling_identity::Identity;
 use starling_logs::{ServiceLog, Source};
 use starling_proto::{MeshName, PortGuard};
-use starling_proxy::inbound::{LocalContainers, Readiness};
-use starling_proxy::outbound::SharedReach;
+use starling_proxy::container_reach::{LocalContainers, SharedReach};
+use starling_proxy::inbound::Readiness;
 use starling_proxy::{ClusterPort, Upstream};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;

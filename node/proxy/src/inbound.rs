@@ -33,7 +33,6 @@ pub(crate) mod udp;
 
 pub use application::{Application, Resolver};
 pub(crate) use context::Context;
-pub use guests::LocalContainers;
 pub use health_status::{CurrentCheck, HealthState, HealthStatus};
 pub use http1_client::Http1Pools;
 pub use local_endpoint::{LocalEndpoint, Readiness, Tunnels};

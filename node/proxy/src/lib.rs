@@ -8,6 +8,7 @@
 //! - [`ProxyState`]: what all shards share, mainly [`Settings`], [`Discovery`] and [`inbound::InboundState`]
 
 mod attest;
+pub mod container_reach;
 mod departures;
 mod destination;
 mod discovery;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use starling_admin::EndpointReport;
 use starling_containers::Container;
 use starling_proto::{Finding, PRIVATE_LABEL, ServiceName};
-use starling_proxy::outbound::{ContainerNetworks, NETWORKS_LABEL, Separation};
+use starling_proxy::container_reach::{ContainerNetworks, NETWORKS_LABEL, Separation};
 
 use super::labels::{Labels, Reach};
 use super::workload::networks;

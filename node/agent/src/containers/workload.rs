@@ -12,8 +12,8 @@ use starling_proto::{
     CONTAINER_LABEL, InstanceName, MeshName, PRIVATE_LABEL, PUBLIC_LABEL, PortGuard, Protocol, REPLICATED_LABEL,
     SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL, UNCHECKED_LABEL, VERSION_LABEL, VOLUMES_LABEL, label_value,
 };
+use starling_proxy::container_reach::{ContainerNetworks, ContainerReach, NETWORKS_LABEL};
 use starling_proxy::inbound::Readiness;
-use starling_proxy::outbound::{ContainerNetworks, ContainerReach, NETWORKS_LABEL};
 use starling_proxy::{ClusterPort, Upstream};
 
 use super::labels::{Labels, PortMapping, Reach};

@@ -1,16 +1,11 @@
 //! The callers of other namespaces that a private container serves without an Allow rule (decision 85).
 
-use std::collections::BTreeMap;
-
 use starling_identity::PeerIdentity;
 use starling_proto::ServiceName;
 
 use super::local_endpoint::LocalEndpoint;
-use crate::outbound::{ContainerNetworks, NETWORKS_LABEL};
+use crate::container_reach::NETWORKS_LABEL;
 use crate::state::ProxyState;
-
-/// The networks of this host's containers, by the service that they call as.
-pub type LocalContainers = BTreeMap<ServiceName, ContainerNetworks>;
 
 /// Whether the owner of a private `endpoint` has admitted `source` in another way than by a policy.
 pub(super) fn is_guest(

@@ -6,10 +6,10 @@ use std::time::SystemTime;
 use arc_swap::ArcSwap;
 use starling_proto::{TraceparentMode, clock};
 
-use super::guests::LocalContainers;
 use super::http1_client::Http1Pools;
 use super::local_services::LocalServices;
 use super::start_gate::StartGate;
+use crate::container_reach::LocalContainers;
 use crate::pods::networks::PodNetworks;
 
 /// The services of this node, and the settings with which it serves them.

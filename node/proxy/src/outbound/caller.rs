@@ -16,8 +16,9 @@ use starling_proto::{CallerAddress, Protocol, ServiceName, TraceparentMode};
 use starling_telemetry::{Direction, InheritedContext, Peer, RequestObserver, RequestRecord, Telemetry};
 use tokio::net::TcpStream;
 
+use crate::container_reach::SharedReach;
 use crate::outbound::session::AuthenticatedConnection;
-use crate::outbound::{Context, ListenerConfig, ListenerKind, ListenerRoute, SharedReach};
+use crate::outbound::{Context, ListenerConfig, ListenerKind, ListenerRoute};
 
 /// The client of an outbound connection, and the service that it belongs to.
 #[derive(Debug, Clone, Default)]

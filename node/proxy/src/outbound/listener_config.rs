@@ -7,7 +7,7 @@ use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::CancellationToken;
 
 use super::Destination;
-use super::SharedReach;
+use crate::container_reach::SharedReach;
 use crate::ingress::IngressConnection;
 use crate::pods::called_address::CalledAddress;
 

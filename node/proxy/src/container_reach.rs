@@ -1,6 +1,6 @@
 //! Keeps the calls of a container within what its networks allow (decision 85).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -15,6 +15,9 @@ const SEPARATOR: &str = ",";
 
 /// Open connections see each change, as after `docker network connect`.
 pub type SharedReach = Arc<ArcSwap<ContainerReach>>;
+
+/// The networks of this host's containers, by the service that they call as.
+pub type LocalContainers = BTreeMap<ServiceName, ContainerNetworks>;
 
 /// The instances that a container may call without an Allow rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -75,7 +78,7 @@ impl ContainerNetworks {
 
 impl ContainerReach {
     /// What separates this container, which calls as `source` on the node `own`, from `endpoint`.
-    pub(super) fn separation(&self, source: &ServiceName, own: &SpiffeId, endpoint: &Endpoint) -> Option<Separation> {
+    pub(crate) fn separation(&self, source: &ServiceName, own: &SpiffeId, endpoint: &Endpoint) -> Option<Separation> {
         let shares_network = endpoint.labels.get(NETWORKS_LABEL).map(|label| self.networks.overlap(label));
 
         if source.namespace() == endpoint.key.service.namespace() {
