@@ -1,28 +1,13 @@
 """Redis 8 and PostgreSQL with settings that trust localhost, and nobody else."""
 
-import shutil
 from pathlib import Path
 
-import pytest
-from testnet import run
-from testnet.installing import INSTALL_TIMEOUT, cached, install_packages
+from testnet.installing import install_packages
 
-# Earlier versions trust only 127.0.0.1, and this one all of 127.0.0.0/8.
-REDIS_VERSION = "8.8.0"
 PREFIX = "/run/redis"
 REDIS = f"{PREFIX}/bin/redis-server --save '' --dir /tmp"
 REDIS_REFUSAL = "protected mode"
 POSTGRES_REFUSAL = "no pg_hba.conf entry"
-
-
-def install_redis():
-    if not shutil.which("micromamba"):
-        pytest.skip("installing Redis 8 needs micromamba")
-
-    def download(prefix):
-        run("micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge", f"redis-server={REDIS_VERSION}", timeout=INSTALL_TIMEOUT)
-
-    return cached(f"redis-{REDIS_VERSION}", download)
 
 
 def install_postgres():

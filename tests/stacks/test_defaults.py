@@ -10,6 +10,7 @@ from local_trust import POSTGRES_REFUSAL, REDIS, REDIS_REFUSAL, ask_postgres, as
 from mesh import Mesh
 from testnet import until
 from testnet.installing import install_packages
+from testnet.redis8 import install_redis
 
 # The setting of docs/guides/ingress-and-egress.md.
 TRUST_AGENT = "FORWARDED_ALLOW_IPS=247.0.0.1"
@@ -28,7 +29,7 @@ SERVERS = {"gunicorn": "gunicorn --bind 127.0.0.1:8001 app:wsgi", "uvicorn": "uv
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory):
     install_packages("gunicorn", "uvicorn")
-    redis = local_trust.install_redis()
+    redis = install_redis()
     postgres = local_trust.install_postgres()
     search_path = engine_path()
 

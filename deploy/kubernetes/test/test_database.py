@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from cluster import NODES
 from load import RESOURCES, agents
+from local_trust import assert_mesh_callers_are_remote_clients
 from manifests import node_program, pod, service
 from mesh import wait
 from steps import ROLLOUT, UPGRADE, join
@@ -41,6 +42,10 @@ def test_postgres_serves_a_vm(mesh):
     server = node_program("sh", "-ec", SERVER, resources=RESOURCES)
     mesh.apply(pod("db", "shop", "", labels, nodeName="node2", **server), service("db", "shop", labels, tcp=5432))
     mesh.until(f"{PSQL} --host=db.shop.mesh --command='create table writes (moment text)'", seconds=180)
+
+
+def test_programs_that_trust_localhost_refuse_mesh_callers(mesh):
+    assert_mesh_callers_are_remote_clients(mesh, "shop")
 
 
 def test_transactions_survive_helm_upgrade(mesh):

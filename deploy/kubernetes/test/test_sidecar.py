@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 import pytest
+from local_trust import assert_mesh_callers_are_remote_clients
 from manifests import Manifest, account, network_policy, pod, service
 from mesh import SEEDS, Mesh, wait
 from steps import ORDERS, SERVER, guide, run_job
@@ -103,6 +104,10 @@ def test_export_without_node_agents_gets_a_warning_event(mesh):
 
 def test_job_with_calls_completes(mesh):
     run_job(mesh, "jobs")
+
+
+def test_programs_that_trust_localhost_refuse_mesh_callers(mesh):
+    assert_mesh_callers_are_remote_clients(mesh, "jobs")
 
 
 def test_nftables_capture_allows_calls_to_the_own_port(mesh):
