@@ -3,7 +3,7 @@
 use http::Response;
 
 use super::backend::{Backend, full};
-use super::client::{get, post};
+use super::client::{call, get, post};
 use super::nodes::{CommandOutput, TestMesh, TestNode, wait_for};
 use super::routes::{fixed_versions, text, versions};
 
@@ -153,21 +153,21 @@ async fn key_of_the_owner_signs_and_reads() {
 }
 
 #[tokio::test]
-async fn only_registration_of_a_host_names_its_callers_unless_strangers_would_share_that() {
+async fn only_registration_of_a_host_names_its_local_callers_but_not_those_of_an_ingress() {
+    let orders =
+        Backend::http(|request| Response::new(full(request.header("starling-source").unwrap_or_default().to_owned())))
+            .await;
+    let mesh = TestMesh::new();
+    let _orders = mesh.node("orders-1").offers("orders", orders.address).start();
     let ingress = "[[ingress]]\naddress = \"<ip>:8080\"\nservice = \"orders\"\n";
-    for (edge, is_named) in [("", true), (ingress, false)] {
-        let orders = Backend::http(|request| {
-            Response::new(full(request.header("starling-source").unwrap_or_default().to_owned()))
-        })
-        .await;
-        let mesh = TestMesh::new();
-        let _orders = mesh.node("orders-1").offers("orders", orders.address).start();
-        let cart = mesh.node("cart-1").may_run("cart").with_listener("orders").with(edge).start();
-        cart.wait_for_endpoints("orders", 1).await;
+    let cart = mesh.node("cart-1").may_run("cart").with_listener("orders").with(ingress).start();
+    cart.wait_for_endpoints("orders", 1).await;
 
-        let registered = cart.starling("register cart --address 127.0.0.1:9 --set weight=50").await.succeeds();
-        let source = cart.call(get("/")).await;
-        assert_eq!(text(&source).ends_with("/svc/cart"), is_named, "{source:?}");
-        assert_eq!(registered.stderr.contains("as an unknown caller"), !is_named, "{registered:?}");
-    }
+    let registered = cart.starling("register cart --address 127.0.0.1:9 --set weight=50").await.succeeds();
+    assert!(!registered.stderr.contains("as an unknown caller"), "{registered:?}");
+
+    let local = cart.call(get("/")).await;
+    assert!(text(&local).ends_with("/svc/cart"), "{local:?}");
+    let visitor = call((cart.listener("orders").ip(), 8080).into(), get("/")).await;
+    assert!(visitor.status.is_success() && !text(&visitor).contains("/svc/"), "{visitor:?}");
 }
