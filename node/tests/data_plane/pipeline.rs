@@ -46,8 +46,8 @@ async fn every_way_in_takes_the_whole_pipeline() {
         for (table, offset, rest) in [
             ("listener", LISTENER, String::new()),
             ("listener", TCP_LISTENER, "protocol = 'tcp'".to_owned()),
-            ("ingress", INGRESS, String::new()),
-            ("ingress", TLS_INGRESS, format!("tls = [{{ cert = {chain:?}, key = {key:?} }}]")),
+            ("ingress", INGRESS, "source = 'web'".to_owned()),
+            ("ingress", TLS_INGRESS, format!("source = 'web'\ntls = [{{ cert = {chain:?}, key = {key:?} }}]")),
         ] {
             caller
                 .merge(&format!("[[{table}]]\naddress = '{}'\nservice = '{name}'\n{rest}", at(port + offset)))
@@ -56,7 +56,11 @@ async fn every_way_in_takes_the_whole_pipeline() {
         routes.push(format!("{{ host = '{name}.mesh', service = '{name}' }}"));
     }
     caller
-        .merge(&format!("[[ingress]]\naddress = '{}'\nroute = [{}]", at(ROUTING_INGRESS), routes.join(", ")))
+        .merge(&format!(
+            "[[ingress]]\naddress = '{}'\nsource = 'web'\nroute = [{}]",
+            at(ROUTING_INGRESS),
+            routes.join(", ")
+        ))
         .unwrap();
 
     let server = mesh.add(&server).unwrap();

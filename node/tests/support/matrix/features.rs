@@ -108,8 +108,7 @@ impl Cell<'_> {
 
     fn count(&self, node: &Node, name: &str, label: &str) -> u64 {
         let destination = format!("dst=\"{}\"", self.service.name);
-        let is_outsider = self.way.is_ingress && std::ptr::eq(node, self.caller);
-        let source = format!("src=\"{}\"", if is_outsider { "unknown" } else { self.service.source });
+        let source = format!("src=\"{}\"", self.service.source);
         metric(&node.get("/metrics").unwrap(), name, &[&source, &destination, label]).unwrap_or(0)
     }
 
