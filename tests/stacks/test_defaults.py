@@ -89,6 +89,25 @@ def test_program_in_a_container_treats_a_mesh_caller_like_a_remote_client(mesh):
     assert_is_a_remote_client(mesh["app"], "redis.shop.mesh", "postgres.shop.mesh")
 
 
+def test_program_at_the_address_of_its_host_does_not_see_callers_at_that_address(mesh):
+    """Apache's `Require local` and Postfix trust it."""
+    app, db = mesh["app"], mesh["db"]
+    db.run("starling", "register", "lan", "--address", f"{db.address}:5432", "--protocol", "tcp")
+
+    until("PostgreSQL names the caller", lambda: POSTGRES_REFUSAL in ask_postgres(app, "lan.mesh"))
+    assert 'host "247.' in ask_postgres(app, "lan.mesh")
+
+
+def test_published_port_of_an_unlabelled_container_can_be_registered(mesh):
+    """The engine forwards the connection to the container, so the replies arrive at its bridge."""
+    engine = mesh.engine
+    engine.start_container("plain", {}, "--publish=8080:8080", script="mkdir /www; echo served >/www/index.html; exec httpd -f -p 8080 -h /www")
+
+    for name, address in ("local.shop", "127.0.0.1"), ("lan.shop", engine.host.address):
+        engine.host.run("starling", "register", name, "--address", f"{address}:8080", "--port", "80")
+        until(f"{name} serves", lambda name=name: "served" in mesh["app"].attempt("curl", "--silent", "--max-time", "5", f"http://{name}.mesh/").stdout)
+
+
 def test_program_that_admits_the_range_serves_mesh_callers(mesh):
     app, db = mesh["app"], mesh["db"]
     db.run("sh", "-c", "echo 'host all all 247.0.0.0/8 trust' >>/run/postgres/data/pg_hba.conf")

@@ -64,13 +64,15 @@ def test_suggested_lines_work_in_both_releases_and_keep_the_calls(mesh):
 
     source, identity, headers = 'source_address = "per-node"', 'source = "web"', 'trusted_headers = ["X-Forwarded-For", "X-Forwarded-Proto"]'
     registration = "--source-address 127.0.0.1"
-    assert_hints(host, f"write {source};", identity, headers, registration)
+    assert_hints(host, f"write {source},", identity, headers, registration)
 
     call(*PROXY, "http://web.mesh/")
     proxy = 'http = "127.0.0.1:4140"'
-    assert_hints(host, f"write {source};", identity, headers, registration, proxy)
+    assert_hints(host, f"write {source},", identity, headers, registration, proxy)
 
     host.write("/etc/starling/conf.d/web.toml", CONFIGURATION.format(service=source, ingress=f"{identity}\n{headers}", proxy=f"[proxy]\n{proxy}"))
+    assert_hints(host, "`starling capture install`", registration)
+
     host.run("starling", "capture", "install")
     host.run("starling", "reload")
     host.run("starling", "register", "api", "--address", "127.0.0.1:8080", *registration.split())

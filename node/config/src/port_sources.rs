@@ -8,7 +8,7 @@ use super::schema::Diagnostics;
 use super::source_address::SourceAddress;
 
 impl Config {
-    /// The source address for programs on loopback that have none. `None` if the node listens only on loopback, so that
+    /// The source address for programs that have none. `None` if the node listens only on loopback, so that
     /// all its callers are on this host.
     fn automatic_source(&self) -> Option<SourceAddress> {
         let mesh = &self.mesh;
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn program_on_loopback_gets_an_automatic_source_if_other_hosts_can_call_it() {
+    fn program_gets_an_automatic_source_if_other_hosts_can_call_it() {
         let automatic = |node: &str| Some(SourceAddress::Automatic { node: node.parse().ok() });
         let on_loopback = "mesh.advertise = '127.0.0.1'\n";
         let with_ingress = format!("{on_loopback}[[ingress]]\naddress = '0.0.0.0:80'\nservice = 'db'\n");
@@ -101,7 +101,7 @@ mod tests {
             ("mesh.advertise = '10.0.0.1'\n", "[::1]:1", automatic("10.0.0.1")),
             ("mesh = { advertise = '192.0.2.1', bind = '10.0.0.1' }\n", "127.0.0.1:1", automatic("10.0.0.1")),
             ("mesh = { advertise = '10.0.0.1', bind = '0.0.0.0' }\n", "127.0.0.1:1", automatic("10.0.0.1")),
-            ("mesh.advertise = '10.0.0.1'\n", "10.0.0.7:1", None),
+            ("mesh.advertise = '10.0.0.1'\n", "10.0.0.7:1", automatic("10.0.0.1")),
             (on_loopback, "127.0.0.1:1", None),
             (&with_ingress, "127.0.0.1:1", automatic("")),
         ] {

@@ -16,7 +16,7 @@ pub enum SourceAddress {
     Fixed(IpAddr),
     /// One address for each calling node.
     PerNode,
-    /// The default for a program on loopback: the first address that the host has, and that is not loopback (decision 76).
+    /// The default: an address that a program on this host does not take for its own, if the host has one (decision 76).
     Automatic {
         /// The address at which other nodes reach this one, unless that is loopback.
         node: Option<IpAddr>,
@@ -41,7 +41,7 @@ impl SourceAddress {
         match self {
             Self::Fixed(ip) => ip.is_ipv4() == target.is_ipv4() && (target.is_loopback() || !ip.is_loopback()),
             Self::PerNode => target.is_ipv4() && target.is_loopback(),
-            Self::Automatic { .. } => target.to_canonical().is_loopback(),
+            Self::Automatic { .. } => true,
         }
     }
 

@@ -90,6 +90,11 @@ pub fn source_address(target: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
+/// Whether `address` belongs to this host. The kernel reaches such an address from that same address.
+pub fn is_on_this_host(address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback() || source_address(address) == Some(address.ip())
+}
+
 /// The source addresses of this host's default routes, IPv4 first. Each is looked up when the iterator reaches it.
 pub fn default_route_addresses() -> impl Iterator<Item = IpAddr> {
     // Addresses of AS112 (RFC 7535), which are globally reachable: unlike documentation addresses, no host discards them.

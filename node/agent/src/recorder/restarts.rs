@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use starling_host::loopback::source_address;
+use starling_host::loopback::is_on_this_host;
 use starling_host::sock_diag::Receiver;
 
 /// Minimum time between two events of one program, in seconds, so that a crash loop leaves room for other events.
@@ -64,7 +64,7 @@ impl<K: Ord + Clone> Restarts<K> {
 
 impl Program {
     fn new(address: SocketAddr) -> Self {
-        let is_on_host = address.ip().is_loopback() || source_address(address) == Some(address.ip());
+        let is_on_host = is_on_this_host(address);
         Self { address, is_on_host, sockets: BTreeSet::new(), restarts: 0, reported: 0, next_event: 0 }
     }
 

@@ -49,7 +49,10 @@ pub(super) fn check(global: &Global, loaded: &Loaded) -> Result<(), Failure> {
 
     let cause =
         format!("the defaults of this release may refuse calls that work now: {}", counted(findings.len(), "problem"));
-    let hint = "make these changes, and run `systemctl reload starling-shut && systemctl reload starling`; without the package, \
-                repeat `starling capture install` before `starling reload`. The agent's next start applies the new defaults in any case";
+    let hint = format!(
+        "make these changes, and run `{}`; without the package, repeat `starling capture install` before `starling reload`. \
+         The agent's next start applies the new defaults in any case",
+        settings::RELOAD
+    );
     Err(Failure::new(Exit::Failed, cause, hint))
 }

@@ -42,10 +42,12 @@ pub fn install() -> io::Result<()> {
         return Err(io::Error::other(format!("{RANGE} overlaps the network of {interface}")));
     }
 
-    // The rules come first: without them, other machines could use the route.
+    // The rules come first: without them, other machines could use the route. Replies pass, because an engine may forward a
+    // published port to its container.
     NODE_SOURCES.replace(&format!(
         "chain prerouting {{
   type filter hook prerouting priority -150;
+  ip daddr {RANGE} iifname != \"lo\" ct direction reply accept
   ip daddr {RANGE} iifname != \"lo\" drop
   ip saddr {RANGE} iifname != \"lo\" drop
 }}

@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use prost::Message;
 use starling_balancing::HealthCheckPolicy;
 use starling_config::{Health, Probe, SourceAddress};
+use starling_host::loopback::is_on_this_host;
 use starling_host::sock_diag::{self, Transport};
 use starling_http::http1::put_header;
 use starling_proto::Protocol;
@@ -166,11 +167,6 @@ impl HealthCheck {
             check_tcp(&self.application, resolver).await
         }
     }
-}
-
-/// Whether `address` belongs to this host. The kernel reaches such an address from that same address.
-fn is_on_this_host(address: SocketAddr) -> bool {
-    address.ip().is_loopback() || starling_host::loopback::source_address(address) == Some(address.ip())
 }
 
 fn has_listener(address: SocketAddr, protocol: Protocol) -> bool {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use starling_config::SourceAddress;
 use starling_host::capture::node_sources;
-use starling_host::loopback::default_route_addresses;
+use starling_host::loopback::{default_route_addresses, is_on_this_host};
 
 /// The source of one connection to a program.
 #[derive(Debug, Clone, Copy)]
@@ -65,6 +65,10 @@ impl Source {
             }
         }
 
+        if !is_loopback(target) {
+            return connect(None).await;
+        }
+
         let missing = missing(setting, target);
         Err(io::Error::new(io::ErrorKind::AddrNotAvailable, format!("{missing}: {}", missing.hint())))
     }
@@ -72,6 +76,9 @@ impl Source {
     /// Checks that the host has an address to connect from. Sends no packet.
     pub(super) fn check(self, target: SocketAddr) -> Result<(), NoSourceAddress> {
         let Some(setting) = self.setting else { return Ok(()) };
+        if matches!(setting, SourceAddress::Automatic { .. }) && !is_loopback(target) {
+            return Ok(());
+        }
 
         let is_usable = |ip| UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect(target)).is_ok();
         if self.candidates(target).any(is_usable) { Ok(()) } else { Err(missing(setting, target)) }
@@ -84,6 +91,10 @@ impl Source {
             None => ([None, None], None),
             Some(SourceAddress::Fixed(ip)) => ([Some(ip), None], None),
             Some(SourceAddress::PerNode) => ([Some(per_node), None], None),
+            // From the host's own address, which the kernel would choose, callers pass for local in Apache and Postfix.
+            Some(SourceAddress::Automatic { .. }) if !is_loopback(target) => {
+                ([is_on_this_host(target).then_some(per_node), None], None)
+            }
             Some(SourceAddress::Automatic { node }) => {
                 ([Some(per_node), node], Some(default_route_addresses().filter(|ip| !ip.is_loopback())))
             }
@@ -92,6 +103,10 @@ impl Source {
         let all = known.into_iter().flatten().chain(of_routes.into_iter().flatten());
         all.filter_map(move |ip| in_family_of(target.ip(), ip))
     }
+}
+
+fn is_loopback(target: SocketAddr) -> bool {
+    target.ip().to_canonical().is_loopback()
 }
 
 /// `source` as an address of the socket that connects to `target`; `None` if their families differ.
@@ -159,6 +174,11 @@ mod tests {
             let error = chosen(AUTOMATIC, target, addresses).await.unwrap_err().to_string();
             assert!(error.contains(line), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn kernel_chooses_the_source_for_a_program_on_another_host() {
+        assert_eq!(chosen(AUTOMATIC, "198.51.100.1:1", &[NODE, CALLER.into()]).await.unwrap(), None);
     }
 
     #[tokio::test]

@@ -9,11 +9,13 @@ use starling_admin::Registration;
 use starling_config::{Config, Loaded, Service, ServicePort, SourceAddress, read_service};
 use starling_host::capture::{self, node_sources};
 use starling_host::container_bridge;
-use starling_host::loopback::default_route_addresses;
+use starling_host::loopback::{default_route_addresses, is_on_this_host};
 use starling_proto::{Finding, MeshName, ServiceName};
 
 use crate::failure::Failure;
 
+/// The first reload adds the route of the per-node addresses, without which calls fail.
+pub(super) const RELOAD: &str = "systemctl reload starling-shut && systemctl reload starling";
 const REGISTRATIONS_FILE: &str = "registered.json";
 /// An address for documentation (RFC 5737), which stands for any other host.
 const OTHER_HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 255);
@@ -38,6 +40,7 @@ pub(super) fn registrations(config: &Config) -> Result<Vec<Service>, Failure> {
 
 pub(super) fn check(loaded: &Loaded, registered: &[Service]) -> Vec<Finding> {
     let mut findings = source_addresses(loaded, registered);
+    findings.extend(missing_route(loaded.config.services.iter().chain(registered)));
     findings.extend(borrowed_identities(loaded, registered));
     findings.extend(forwarding_headers(loaded));
     findings
@@ -54,7 +57,9 @@ fn source_addresses(loaded: &Loaded, registered: &[Service]) -> Vec<Finding> {
 
     for (index, service) in loaded.config.services.iter().enumerate() {
         if let Some((cause, port)) = source_problem(service) {
-            let hint = source_hint(&loaded.config, &port, |source| format!("write source_address = \"{source}\""));
+            let hint = source_hint(&loaded.config, &port, |source| {
+                format!("write source_address = \"{source}\", and run `{RELOAD}`")
+            });
             findings.push(at_key(loaded, &format!("service[{index}].address"), cause, hint));
         }
     }
@@ -66,7 +71,7 @@ fn source_addresses(loaded: &Loaded, registered: &[Service]) -> Vec<Finding> {
             if source == SourceAddress::PerNode {
                 // 0.5.0 accepts this value in a registration only if the configuration has it too.
                 format!(
-                    "write source_address = \"{source}\" in [defaults], reload, and register it without --source-address"
+                    "write source_address = \"{source}\" in [defaults], run `{RELOAD}`, and register it without --source-address"
                 )
             } else {
                 format!("register it again with --source-address {source}")
@@ -77,13 +82,25 @@ fn source_addresses(loaded: &Loaded, registered: &[Service]) -> Vec<Finding> {
     findings
 }
 
+fn missing_route<'s>(services: impl Iterator<Item = &'s Service>) -> Option<Finding> {
+    let needs_route =
+        services.flat_map(Service::all_ports).any(|port| port.source_address == Some(SourceAddress::PerNode));
+    if !needs_route || node_sources::is_installed() {
+        return None;
+    }
+
+    let cause =
+        format!("calls with source_address = \"per-node\" fail, because {} has no local route", node_sources::RANGE);
+    Some(Finding::error(cause).with_hint(format!("run `{RELOAD}`; without the package, `starling capture install`")))
+}
+
 /// The first port whose callers get another address, or one that `check` no longer accepts.
 fn source_problem(service: &Service) -> Option<(String, ServicePort)> {
     let name = &service.name;
     service.all_ports().find_map(|port| {
         let cause = match port.source_address? {
-            SourceAddress::Automatic { .. } => {
-                format!("{name} will no longer see its callers as localhost, and may refuse them")
+            SourceAddress::Automatic { .. } if gets_another_source(port.address) => {
+                format!("{name} will no longer see its callers as local, and may refuse them")
             }
             source if source.is_disguised_localhost() => {
                 format!("{name} may trust all callers as localhost, because they come from {source}")
@@ -94,8 +111,19 @@ fn source_problem(service: &Service) -> Option<(String, ServicePort)> {
     })
 }
 
+/// Whether the automatic source differs from the one that the kernel chooses.
+fn gets_another_source(program: SocketAddr) -> bool {
+    program.ip().to_canonical().is_loopback()
+        || (program.is_ipv4() && is_on_this_host(program) && capture::is_installed())
+}
+
 /// Suggests the address that the new default would choose, or else localhost. `set` says how to choose an address.
 fn source_hint(config: &Config, port: &ServicePort, set: impl Fn(SourceAddress) -> String) -> String {
+    if !port.address.ip().to_canonical().is_loopback() {
+        let keep = set(SourceAddress::Fixed(port.address.ip()));
+        return format!("{keep}; undo that after the upgrade, once the program admits {}", node_sources::RANGE);
+    }
+
     let localhost = if port.address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { port.address.ip() };
     let trust_all = format!("if it may trust all callers, {}", set(SourceAddress::Fixed(localhost)));
 
