@@ -61,7 +61,7 @@ impl NodeConfig {
 
     /// Lets the node run beside others on one host: no listeners on default ports, and VIPs in the /24 of its address.
     pub fn share_host(&mut self) -> &mut Self {
-        for key in ["admin.listen", "dns.listen", "capture.listen"] {
+        for key in ["admin.listen", "dns.listen", "capture.listen", "proxy.http", "proxy.socks5"] {
             self.set(key, "off");
         }
         let [a, b, c, _] = self.ip.octets();
