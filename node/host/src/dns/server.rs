@@ -298,20 +298,14 @@ impl QueryHandler {
                 HandledQuery::Reply(reply)
             }
             ZoneResponse::Agent(reply) => HandledQuery::Reply(reply),
-            // `known` says whether the virtual IP leads into the mesh. It is `None` if listeners must be opened first.
             ZoneResponse::Address(address, name) => {
-                let known = match &self.openings {
-                    Some(openings) if is_local => openings.get(&name),
-                    _ => Some(true),
-                };
-                if known.is_some() {
-                    self.counts.on(QueryResult::Answered);
+                // A withheld name is checked again, because the redirect may have returned or its port may be free.
+                if is_local && self.openings.as_ref().is_some_and(|openings| openings.get(&name) != Some(true)) {
+                    return HandledQuery::Pending(Pending::Open(address, name));
                 }
-                match known {
-                    Some(true) => HandledQuery::Reply(address),
-                    Some(false) => reply(Zone::without_address(query)),
-                    None => HandledQuery::Pending(Pending::Open(address, name)),
-                }
+
+                self.counts.on(QueryResult::Answered);
+                HandledQuery::Reply(address)
             }
             ZoneResponse::Forward if is_local => HandledQuery::Pending(Pending::Forward),
             ZoneResponse::Forward => {
@@ -567,7 +561,7 @@ impl OnDemandListeners {
     }
 }
 
-/// A program looked up a name without listeners.
+/// A program looked up a name without listeners, or a withheld one.
 #[derive(Debug)]
 pub struct ListenerRequest {
     /// The service or instance.

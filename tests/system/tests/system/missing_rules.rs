@@ -117,6 +117,18 @@ fn call_waits_for_the_rules_and_never_reaches_a_local_program() {
     }
 }
 
+#[test]
+fn first_lookup_after_the_rules_have_returned_finds_a_withheld_name() {
+    let (mut mesh, address) = start("flush-lookup", RANGES[0]);
+    let _bystander = Bystander::start(mesh.host(0));
+
+    nft(mesh.host(0), "flush ruleset");
+    wait_until(WAIT_TIMEOUT, "the name is withheld", || mesh.agent(0).log().contains("does not resolve here"));
+
+    capture(&mesh, 0, &["install"]);
+    assert_eq!(dig(&mesh, "db.mesh", "A").trim(), address.ip().to_string());
+}
+
 /// A container reaches its host like this neighbour.
 #[test]
 fn neighbour_reaches_no_program_through_the_range_or_at_loopback() {
