@@ -26,6 +26,10 @@ pub enum NonHttpBehavior {
 pub struct NonHttpClients(Mutex<BTreeMap<ServiceName, Instant>>);
 
 impl NonHttpClients {
+    /// How to declare the right protocol.
+    pub const HINT: &str = "if the program does not speak HTTP, register it with --protocol tcp or write \
+        protocol = \"tcp\" in its [[service]], on each host that offers it";
+
     /// Remembers the service. Logs its name at most once an hour.
     pub fn on_client(&self, service: &ServiceName, behavior: NonHttpBehavior) {
         let mut services = self.services();
@@ -37,10 +41,7 @@ impl NonHttpClients {
                 NonHttpBehavior::SentOtherProtocol => "sent something else than HTTP",
                 NonHttpBehavior::WaitedForServer => "waited for the service to speak first",
             };
-            tracing::warn!(
-                %service,
-                "a client {what}: if the service does not speak HTTP, write protocol = \"tcp\" in its [[service]]"
-            );
+            tracing::warn!(%service, "a client {what}: {}", Self::HINT);
         }
     }
 

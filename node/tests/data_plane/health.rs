@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use super::backend::{Backend, closed_port, full};
-use super::client::{call, get};
+use super::client::{call, get, read_rest, send_bytes};
 use super::nodes::{DEADLINE, TestMesh, TestNode, eventually, pair, pair_with, trio};
 
 /// The response of the admin socket, with its head.
@@ -135,4 +135,18 @@ async fn service_whose_requests_all_fail_is_reported_by_check() {
     }
     let found = warning(web.source.check().await, "endpoints");
     assert!(found.found.contains("orders (orders-1 failed ") && found.found.contains(" requests"), "{found:?}");
+}
+
+#[tokio::test]
+async fn client_of_another_protocol_is_reported_by_check() {
+    // Syslog with both of its framings (RFC 6587), and Redis.
+    for message in ["<13>1 - web app - - - started\n", "29 <13>1 - web app - - - started", "PING\r\n"] {
+        let (_mesh, _orders, web) = pair(closed_port()).await;
+        let mut client = send_bytes(web.listener("orders"), message).await;
+        client.shutdown().await.unwrap();
+        read_rest(&mut client).await;
+
+        let found = warning(web.source.check().await, "protocol");
+        assert!(found.found.contains("orders") && found.hint.contains("--protocol tcp"), "{message}: {found:?}");
+    }
 }

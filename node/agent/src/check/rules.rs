@@ -12,6 +12,7 @@ use starling_membership::{
 };
 use starling_policy::Policies;
 use starling_proto::{Finding, ServiceName, Severity};
+use starling_proxy::NonHttpClients;
 
 use super::connectivity;
 use super::enrollment::REISSUE_HINT;
@@ -264,9 +265,7 @@ fn services(facts: &Facts) -> CheckReport {
 
 fn protocol(facts: &Facts) -> Option<CheckReport> {
     let found = format!("clients here do not speak HTTP to {}", list(&facts.non_http_services));
-    let hint =
-        "if the program does not speak HTTP, write protocol = \"tcp\" in its [[service]], on each host that offers it";
-    (!facts.non_http_services.is_empty()).then(|| CheckReport::warning("protocol", found, hint))
+    (!facts.non_http_services.is_empty()).then(|| CheckReport::warning("protocol", found, NonHttpClients::HINT))
 }
 
 fn files(facts: &Facts) -> Option<CheckReport> {

@@ -181,6 +181,9 @@ impl Connection {
             HeadError::Rejected(Rejected::BadHead | Rejected::UnexpectedProxyProtocol) => {
                 state.non_http_clients.on_client(service, NonHttpBehavior::SentOtherProtocol);
             }
+            HeadError::Rejected(Rejected::BareLineFeed) | HeadError::Gone if self.reader.lacks_request_line() => {
+                state.non_http_clients.on_client(service, NonHttpBehavior::SentOtherProtocol);
+            }
             HeadError::Gone if accepted_at.elapsed() >= MIN_SILENT_CLIENT_WAIT && !self.reader.has_partial_head() => {
                 // If the service receives requests, this may be a spare connection of an HTTP client.
                 let is_used = state

@@ -94,9 +94,13 @@ fn is_other_protocol(read: &[u8]) -> bool {
     let start = read.iter().position(|byte| !matches!(byte, b'\r' | b'\n')).unwrap_or(read.len());
     let read = &read[start..];
     match read.iter().position(|byte| *byte == b'\n') {
-        Some(end) => !read[..end].windows(6).any(|word| word == b" HTTP/"),
+        Some(end) => !has_version(&read[..end]),
         None => read.first().is_some_and(|byte| !byte.is_ascii_graphic()),
     }
+}
+
+fn has_version(text: &[u8]) -> bool {
+    text.windows(6).any(|word| word == b" HTTP/")
 }
 
 impl Reader {
@@ -158,6 +162,12 @@ impl Reader {
 
     pub(super) fn has_partial_head(&self) -> bool {
         !self.lock().read.is_empty()
+    }
+
+    /// Whether the client has sent data in which there is no request line.
+    pub(super) fn lacks_request_line(&self) -> bool {
+        let read = &self.lock().read;
+        !read.trim_ascii().is_empty() && !has_version(read)
     }
 
     /// The body that follows the head just read; `None` if there is none.
