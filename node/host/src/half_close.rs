@@ -18,10 +18,15 @@ const INTERVAL: Duration = Duration::from_secs(15);
 /// Keeps a connection alive once its peer has half-closed it, even if data is still unread. Poll it while the peer waits.
 pub async fn watch(stream: Option<&TcpStream>) -> ! {
     if let Some(stream) = stream {
-        // Tokio registers no socket for urgent data, so only the end of the peer's data completes this.
-        let _ = stream.ready(Interest::PRIORITY).await;
+        until_peer_has_finished(stream).await;
     }
     keep_alive(stream).await
+}
+
+/// Returns when the peer has closed or half-closed the connection, even if data is still unread.
+pub async fn until_peer_has_finished(stream: &TcpStream) {
+    // Tokio registers no socket for urgent data, so only the end of the peer's data completes this.
+    let _ = stream.ready(Interest::PRIORITY).await;
 }
 
 /// Keeps a connection alive that one of its ends has half-closed.

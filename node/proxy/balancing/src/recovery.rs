@@ -230,6 +230,8 @@ pub struct Recovery {
     outages: Outages,
     /// The call has waited for a node, and keeps that limit while the program starts.
     has_awaited_node: bool,
+    /// The client has sent all its data, and may never see an error. So a wait for its program lasts as long as an outage.
+    has_client_finished: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -256,6 +258,7 @@ impl Recovery {
             held_since: None,
             restart_pause: limits::MIN_PAUSE,
             has_awaited_node: false,
+            has_client_finished: false,
         }
     }
 
@@ -527,6 +530,11 @@ impl Recovery {
         self.has_awaited_node = true;
     }
 
+    /// The client of a stream that is not accepted yet has sent data, and has closed its side.
+    pub const fn on_client_finished(&mut self) {
+        self.has_client_finished = true;
+    }
+
     /// A stream was accepted. Its replays wait for no outage, which would renew their deadline and retries.
     pub const fn on_accepted(&mut self) {
         self.outages = Outages::NotAwaited;
@@ -648,7 +656,7 @@ impl Recovery {
 
         // A node that is back may have no program yet. The pauses double, and shrink again towards the end of the wait.
         let mut until = *self.held_since.get_or_insert(now) + limits::RESTART;
-        if is_starting {
+        if is_starting || (is_refused && self.has_client_finished) {
             until = until.max(self.call.started + at.mesh.outage_grace());
         }
         let remaining = pending(until, self.deadline(at.deadline), now)? - now;

@@ -108,6 +108,7 @@ pub(super) async fn open_for(
 
     match opener.open(cluster, &mut observer).await {
         Ok(stream) => {
+            opener.client_data = None;
             let may_replay = opener.recovery.retries().policy().repeatable && caller.foreign.is_none();
             let opener = may_replay.then(|| Box::new(opener));
             let faults = Some(TcpFaults {
@@ -285,6 +286,9 @@ impl Opener {
             is_link_down: failure.is_link_down,
         };
         let source = self.caller.source_path().to_owned();
+        if self.client_data.as_ref().is_some_and(ClientData::is_complete) {
+            self.recovery.on_client_finished();
+        }
         let mut step = self.recovering(cluster).on_failure(failed, &source);
 
         if matches!(step, Step::GiveUp(_)) && failure.code == ErrorCode::UpstreamConnect && self.has_data_to_deliver() {
@@ -297,13 +301,14 @@ impl Opener {
 
     /// Whether a reset would drop data that the client takes for sent. A client that has sent nothing gets its error at its
     /// first read or write, so it need not wait.
-    fn has_data_to_deliver(&mut self) -> bool {
+    fn has_data_to_deliver(&self) -> bool {
         // The client of one instance may know other addresses.
         let call = self.recovery.call();
         let may_wait = !call.is_pinned
+            && !call.awaits_program
             && call.started.elapsed() < limits::RESTART
             && self.recovery.retries().policy().allows_retries();
-        may_wait && self.client_data.take().is_some_and(|data| data.has_arrived())
+        may_wait && self.client_data.as_ref().is_some_and(ClientData::has_arrived)
     }
 
     /// Lets the connection wait for a program that is gone, as a request does. Its retries are used up.

@@ -86,6 +86,12 @@ fn data_that_was_accepted_for_a_stopped_program_is_delivered_when_it_returns() {
         mesh.agent(1).log().contains("does not serve")
     });
 
+    // A client that keeps its connection can get an error, so it waits only as long as a request.
+    let mut reader = connect(mesh.host(0), address).unwrap();
+    reader.write_all(b"query\n").unwrap();
+    reader.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    assert_eq!(reader.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+
     wait_for_line(&listen(mesh.host(1)), "line");
 }
 
