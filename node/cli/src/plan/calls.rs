@@ -247,6 +247,8 @@ fn decide(arrivals: Vec<Arrival>) -> (&'static str, String) {
 #[cfg(test)]
 mod tests {
     use starling_documents::DefaultAction;
+    use starling_policy::ServedPort;
+    use starling_proto::Protocol;
     use starling_routes::{OfferedPorts, RouteTable};
 
     use super::*;
@@ -286,6 +288,23 @@ mod tests {
         };
         assert_eq!(denied(&after), calls[1..4]);
         assert_eq!(denied(&after.with_default(DefaultAction::Deny)), calls[1..]);
+    }
+
+    #[test]
+    fn first_policy_of_a_private_container_lists_the_callers_of_other_namespaces() {
+        let port =
+            ServedPort { service: "db.shop".parse().unwrap(), number: 1, protocol: Protocol::Tcp, further_name: None };
+        let mut offered = OfferedPorts::from_iter([port.clone().into()]);
+        offered.private.insert(port.service);
+        let authorizer = |policies| Authorizer::new(policies, RouteTable::default(), offered.clone());
+
+        let policy = serde_json::json!({ "services": ["db"], "rules": [{ "from": [{ "service": "web" }] }] });
+        let after = Policies::default().with(starling_policy::AuthorizationPolicy::new("shop", "db", "", &policy));
+        let calls = [call(Some("web.shop"), "db.shop", None), call(Some("proxy.edge"), "db.shop", None)];
+
+        let changes = compare(&authorizer(Policies::default()), &authorizer(after), &LinkChange::default(), &calls);
+        let changes: Vec<_> = changes.iter().map(|change| (&change.call, &*change.before, &*change.after)).collect();
+        assert_eq!(changes, [(&calls[1], "private", "denied")]);
     }
 
     #[test]

@@ -41,6 +41,21 @@ async fn request_crosses_with_its_body_caller_trace_and_deadline() {
 }
 
 #[tokio::test]
+async fn export_admits_its_callers_to_a_private_instance() {
+    let backend = Backend::fixed("orders").await;
+    let west = Site::new(1, |host| {
+        let private = host.offers("orders", backend.address).with("labels = { 'starling.mesh/private' = 'true' }\n");
+        private.may_run("web.blog").with_listener("orders").with("source = 'web.blog'\n")
+    })
+    .await;
+    let east = Site::calling(1).await;
+    connect(&west, &east).await;
+
+    assert_eq!(east.call(post("/", "")).await.status, 200);
+    assert_eq!(west.host.call(post("/", "")).await.error(), (403, "denied"));
+}
+
+#[tokio::test]
 async fn grpc_stream_crosses_in_both_directions_with_its_trailers() {
     let backend = http2::h2_backend(|request, mut respond| async move {
         let mut body = request.into_body();
