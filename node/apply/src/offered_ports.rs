@@ -17,8 +17,13 @@ pub async fn load(client: &Client) -> Result<OfferedPorts, ClientError> {
     Ok(offered)
 }
 
+/// The port as the policies see it.
+#[must_use]
+pub fn served(report: &InstancePortReport) -> ServedPort {
+    let further_name = (!report.default).then(|| report.name.as_str().into());
+    ServedPort { service: report.service.clone(), number: report.port, protocol: report.protocol, further_name }
+}
+
 fn endpoint(report: InstancePortReport) -> OfferedEndpoint {
-    let further_name = (!report.default).then(|| report.name.into());
-    let port = ServedPort { service: report.service, number: report.port, protocol: report.protocol, further_name };
-    OfferedEndpoint { port, node: report.node, instance: Some(report.instance), target: report.target }
+    OfferedEndpoint { port: served(&report), node: report.node, instance: Some(report.instance), target: report.target }
 }

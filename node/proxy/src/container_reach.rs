@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use starling_host::stable_hash;
-use starling_proto::{Endpoint, PRIVATE_LABEL, ServiceName, SpiffeId};
+use starling_proto::{Endpoint, PRIVATE_LABEL, ServiceName};
 
 /// The label with the networks of an instance's container, as [`ContainerNetworks::label`] writes them.
 pub const NETWORKS_LABEL: &str = "starling.mesh/networks";
@@ -77,8 +77,13 @@ impl ContainerNetworks {
 }
 
 impl ContainerReach {
-    /// What separates this container, which calls as `source` on the node `own`, from `endpoint`.
-    pub(crate) fn separation(&self, source: &ServiceName, own: &SpiffeId, endpoint: &Endpoint) -> Option<Separation> {
+    /// What separates this container, which calls as `source`, from `endpoint`.
+    pub(crate) fn separation(
+        &self,
+        source: &ServiceName,
+        endpoint: &Endpoint,
+        is_on_this_node: impl FnOnce() -> bool,
+    ) -> Option<Separation> {
         let shares_network = endpoint.labels.get(NETWORKS_LABEL).map(|label| self.networks.overlap(label));
 
         if source.namespace() == endpoint.key.service.namespace() {
@@ -87,8 +92,8 @@ impl ContainerReach {
         }
 
         // Between namespaces, equal names on two hosts may be a coincidence.
-        let is_sibling = shares_network == Some(true) && endpoint.spiffe == *own;
-        (self.is_confined && !is_sibling).then_some(Separation::Confined)
+        let is_separate = self.is_confined && !(shares_network == Some(true) && is_on_this_node());
+        is_separate.then_some(Separation::Confined)
     }
 }
 
@@ -125,7 +130,7 @@ mod tests {
     fn separation(caller: &[&str], source: &str, labels: &[(&str, &str)]) -> Option<Separation> {
         let reach = ContainerReach { is_confined: false, networks: ContainerNetworks::named(caller.iter().copied()) };
         let db = Endpoint { labels: labels.iter().copied().collect(), ..endpoint("db.shop", 1) };
-        reach.separation(&source.parse().unwrap(), &endpoint("web", 2).spiffe, &db)
+        reach.separation(&source.parse().unwrap(), &db, || false)
     }
 
     #[test]
@@ -154,8 +159,8 @@ mod tests {
         let reach = ContainerReach { is_confined: true, networks };
         let source = "web.blog".parse().unwrap();
 
-        assert_eq!(reach.separation(&source, &db.spiffe, &db), None);
-        assert_eq!(reach.separation(&source, &endpoint("web", 2).spiffe, &db), Some(Separation::Confined));
+        assert_eq!(reach.separation(&source, &db, || true), None);
+        assert_eq!(reach.separation(&source, &db, || false), Some(Separation::Confined));
     }
 
     #[test]

@@ -27,9 +27,10 @@ pub(super) fn check_egress(
     endpoint: &Endpoint,
 ) -> Result<Bytes, Failure> {
     let service = &endpoint.key.service;
+    let is_on_this_node = || endpoint.spiffe == *context.state.identity.load().spiffe();
     if let Some(reach) = &caller.reach
         && let Some(source) = &caller.source
-        && let Some(separation) = reach.load().separation(source, context.state.identity.load().spiffe(), endpoint)
+        && let Some(separation) = reach.load().separation(source, endpoint, is_on_this_node)
         && !context.state.inbound.services.shared_policies().allows_caller(service, source)
     {
         tracing::debug!(%source, %service, ?separation, "refusing the call of a container");
@@ -38,10 +39,7 @@ pub(super) fn check_egress(
     }
 
     // This node refuses a call to one of its own instances when it serves it, and can then report that.
-    if context.state.discovery.declared_homes.excludes(endpoint)
-        && !to.ignores_home()
-        && endpoint.spiffe != *context.state.identity.load().spiffe()
-    {
+    if context.state.discovery.declared_homes.excludes(endpoint) && !to.ignores_home() && !is_on_this_node() {
         return Err(homes::outside_home(service, &endpoint.instance));
     }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use starling_admin::{Client, InstancePortReport};
-use starling_policy::{Call, Policies, PolicyIndex, ServedPort, Siblings};
+use starling_apply::offered_ports::served;
+use starling_policy::{Call, Policies, PolicyIndex, Siblings};
 use starling_proto::Finding;
 
 use crate::failure::Failure;
@@ -35,9 +36,4 @@ pub(super) async fn check(client: &Client, node: &str, policies: Policies) -> Re
         }
     }
     Ok(causes.into_iter().map(Finding::error).collect())
-}
-
-fn served(port: &InstancePortReport) -> ServedPort {
-    let further_name = (!port.default).then(|| port.name.as_str().into());
-    ServedPort { service: port.service.clone(), number: port.port, protocol: port.protocol, further_name }
 }
