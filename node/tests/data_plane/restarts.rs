@@ -108,14 +108,8 @@ pub(crate) fn count(node: &TestNode, result: &str) -> u64 {
 
 /// Sends the pattern until all buffers are full. Returns the number of bytes.
 pub(crate) async fn fill(stream: &mut TcpStream) -> usize {
-    fill_up_to(stream, usize::MAX).await
-}
-
-pub(crate) async fn fill_up_to(stream: &mut TcpStream, limit: usize) -> usize {
     let mut sent = 0;
-    while sent < limit
-        && let Ok(written) = timeout(Duration::from_millis(500), stream.write(pattern(sent, CHUNK))).await
-    {
+    while let Ok(written) = timeout(Duration::from_millis(500), stream.write(pattern(sent, CHUNK))).await {
         sent += written.unwrap();
     }
     stream.shutdown().await.unwrap();

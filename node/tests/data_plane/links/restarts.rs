@@ -1,18 +1,18 @@
 //! TCP connections across a link while the agents on their path restart.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::site::{IMPORT, Site, linked};
 use crate::data_plane::backend::read_head;
 use crate::data_plane::client::{expect, expect_head, expect_reset, read_rest, send_bytes};
 use crate::data_plane::nodes::{ParkedNode, TestMesh, TestNode, eventually, wait_for};
-use crate::data_plane::restarts::{
-    Server, assert_reset, assert_works, check_random_restarts, count, fill, fill_up_to, restart,
-};
-use crate::data_plane::tcp::{receive_pattern, reset};
+use crate::data_plane::restarts::{Server, assert_reset, assert_works, check_random_restarts, count, fill, restart};
+use crate::data_plane::tcp::{CHUNK, pattern, receive_pattern, reset};
 
 struct Path {
     server: Server,
@@ -61,19 +61,39 @@ async fn full_windows_and_a_half_close_survive_a_restart_of_each_node() {
     assert_eq!(wait_for("all bytes", receiving).await, sent);
 }
 
-/// The sizes differ by less than a stream's window, so that some upload ends in the buffer of each node.
+/// Sends the pattern until `node` no longer passes it on, and closes the connection. Returns the number of bytes.
+async fn upload_into_buffer(mut client: TcpStream, node: &TestNode) -> usize {
+    /// Well below the window of a stream.
+    const STEP: usize = 4 * CHUNK;
+
+    let relayed = || ["read", "write"].map(|what| node.metric(&format!("starling_tcp_{what}_bytes_total"), &[]));
+    let before: u64 = relayed().iter().sum();
+    let mut sent = 0;
+    loop {
+        for at in (sent..sent + STEP).step_by(CHUNK) {
+            client.write_all(pattern(at, CHUNK)).await.unwrap();
+        }
+        sent += STEP;
+
+        let passing = eventually("the bytes pass", || relayed().iter().sum::<u64>() >= before + sent as u64);
+        if timeout(Duration::from_secs(1), passing).await.is_err() {
+            return sent;
+        }
+    }
+}
+
+/// One upload ends in the buffer of each node after the client's. A slow machine could not move more within `MAX_PAUSE_TIME`.
 async fn check_unread_uploads_of_finished_clients(position: usize) {
     let mut path = Path::new("tcp").await;
     let mut uploads = Vec::new();
-    for limit in (1..=10).map(|step| step * 750_000) {
+    for last in 1..path.nodes.len() {
         let (mut client, mut server) = path.server.connect(path.listener).await;
         server.shutdown().await.unwrap();
         assert_eq!(read_rest(&mut client).await, "");
-        uploads.push(async move { (fill_up_to(&mut client, limit).await, server) });
+        uploads.push((upload_into_buffer(client, &path.nodes[last]).await, server));
     }
-    let uploads = join_all(uploads).await;
-    // Lets the bytes advance as far as they can.
-    path.nodes[0].wait_for_probes(4).await;
+    let open_connections = || path.nodes[0].metric("starling_tcp_open_connections", &[]);
+    eventually("the client's node has finished", || open_connections() == 0).await;
 
     let _restarted = restart(path.nodes.remove(position)).await;
     for (sent, server) in uploads {
