@@ -151,6 +151,7 @@ fn retired_seed_of_a_token_is_no_warning() {
     let node = owner.mesh.add(config.seeds(&[])).unwrap();
     owner.join("web", "web", "web");
     retired.process.terminate();
+    retired.process.wait(DEADLINE);
     wait_until(DEADLINE, "it has left", || owner.seed.node.state_of("retired").as_deref() == Some("left"));
     owner.run("force-leave retired --prune");
 

@@ -314,7 +314,9 @@ impl Dialer {
             }
             Err(CloseReason::Protocol(message)) => Err(ConnectError::Refused(message)),
             Err(CloseReason::LocallyClosed) => Err(ConnectError::Closed),
-            Err(CloseReason::PeerClosed { code: Some(ErrorCode::Overloaded), .. }) => Err(ConnectError::Busy),
+            Err(CloseReason::PeerClosed { code: Some(ErrorCode::Overloaded | ErrorCode::Draining), .. }) => {
+                Err(ConnectError::Busy)
+            }
             Err(lost) => Err(ConnectError::Refused(lost.to_string())),
         }
     }

@@ -115,7 +115,7 @@ impl ConnectError {
                 }
             }
             ConnectionError::ApplicationClosed(close)
-                if close.error_code.into_inner() == u64::from(ErrorCode::Overloaded.number()) =>
+                if matches!(code(close.error_code.into_inner()), ErrorCode::Overloaded | ErrorCode::Draining) =>
             {
                 Self::Busy
             }
@@ -236,6 +236,13 @@ mod tests {
         let error_code = TransportErrorCode::APPLICATION_ERROR;
         let close = quinn::ConnectionClose { error_code, frame_type: None, reason: bytes::Bytes::new() };
         let error = ConnectError::in_handshake(ConnectionError::ConnectionClosed(close), Duration::ZERO);
+        assert_eq!(error, ConnectError::Busy);
+    }
+
+    #[test]
+    fn peer_that_stops_during_the_handshake_is_no_refusal() {
+        let close = quinn::ApplicationClose { error_code: ErrorCode::Draining.number().into(), reason: "".into() };
+        let error = ConnectError::in_handshake(ConnectionError::ApplicationClosed(close), Duration::ZERO);
         assert_eq!(error, ConnectError::Busy);
     }
 }
