@@ -274,6 +274,8 @@ impl Relay<'_> {
         };
 
         if let Err(error) = &result {
+            tracing::debug!(side = ?self.side, %error, sent = hop_sink.sent, received = hop_source.received, "a relay failed");
+
             // The peer took the tunnel for idle, because it cannot see the bytes that wait here. The reset would discard them.
             if error.is_stop_of_peer()
                 && let Some(socket) = self.local.socket()

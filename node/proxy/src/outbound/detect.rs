@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use starling_host::half_close;
 use starling_http::Stream;
 use starling_proto::Protocol;
 use tokio::time::{Instant, timeout_at};
@@ -67,7 +66,6 @@ impl Undetected {
             biased;
             never = client_data.watch(&stream, &buffered) => never,
             opened = speculation.into_tunnel() => opened,
-            never = half_close::watch(stream.plain()) => never,
         };
 
         match opened {

@@ -66,6 +66,8 @@ impl Crossing<'_> {
             let _ = tokio::time::timeout(MAX_SILENCE, self.forward(&mut notices)).await;
         }
 
+        tracing::debug!(side = ?self.side, ?notices, ?relayed, "the pause of a tunnel across a link has ended");
+
         // The exporting gateway's search for forged requests must have seen exactly the bytes that the server has got.
         let inspected = (self.side == Side::Client).then(|| self.link.received.load(Relaxed));
         match (notices.outcome(inspected), relayed) {

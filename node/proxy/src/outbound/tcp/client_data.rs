@@ -1,6 +1,5 @@
 //! Whether a client has sent data while its stream is still being opened.
 
-use std::future::pending;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -23,7 +22,8 @@ enum Sent {
 pub(in crate::outbound) struct ClientData(Arc<Mutex<Sent>>);
 
 impl ClientData {
-    /// Notes the client's first byte and its end, without consuming data. `buffered`: the bytes that were read from it before.
+    /// Notes the client's first byte and its end, without consuming data, and then keeps the half-closed connection alive.
+    /// `buffered`: the bytes that were read from it before.
     pub(in crate::outbound) async fn watch(&self, client: &Stream, buffered: &[u8]) -> ! {
         let has_arrived = match client.plain() {
             Some(client) if buffered.is_empty() => matches!(client.peek(&mut [0]).await, Ok(1..)),
@@ -37,7 +37,7 @@ impl ClientData {
                 *self.0.lock() = Sent::All;
             }
         }
-        pending().await
+        half_close::keep_alive(client.plain()).await
     }
 
     pub(in crate::outbound) fn has_arrived(&self) -> bool {
