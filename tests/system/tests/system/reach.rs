@@ -8,8 +8,8 @@ use starling_testbed::{MeshOfHosts, MeshPlan, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Requests per second; low enough for a debug build on a busy machine.
-const RATE: u32 = 50;
+/// Requests per second. Each one takes about 15 ms of CPU time in a debug build, and a load that exceeds the machine never recovers.
+const RATE: u32 = 20;
 
 #[test]
 fn plain_programs_on_five_hosts_call_each_other_by_name_after_capture_install() {
