@@ -36,10 +36,11 @@ def started_copies(period):
 
 
 def copy_is_not_captured_yet(violation):
-    if not is_write_to_own_host(violation):
+    """Neither a home nor a policy closes its port until then."""
+    call = violation.call
+    if violation.invariant not in ("data", "denied") or call.service != "db" or call.server != call.host:
         return False
-    host = violation.call.host
-    return violation.period.models[0].has_engine(host) and host in started_copies(violation.period)
+    return violation.period.models[0].has_engine(call.host) and call.host in started_copies(violation.period)
 
 
 def old_host_is_cut_off(violation):

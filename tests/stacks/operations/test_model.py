@@ -221,6 +221,17 @@ def test_old_host_may_write_to_its_copy_only_while_it_is_cut_off_or_starts_a_con
     assert verdict(to_own_container, after(power_cut, profile="containers")) == "data"
 
 
+def test_denied_container_may_write_only_to_a_sibling_that_is_starting():
+    deny_shop = Apply("a", "db", "owner", "batch web")
+    power_cut = RestoreElsewhere("a", "owner", "d", loses_power=True)
+    starting = confirmed(power_cut, deny_shop, profile="containers")
+    to_own_container = replace(WRITE, host="c", caller="shop")
+
+    assert verdict(to_own_container, starting) == "The moment before a container is captured"
+    assert verdict(replace(to_own_container, host="a"), starting) == "denied"
+    assert verdict(to_own_container, after(deny_shop, profile="containers")) == "denied"
+
+
 def test_no_operation_pools_two_copies():
     (with_copy,) = after(DECLARE, StartCopy("c")).models
 
