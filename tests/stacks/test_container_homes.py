@@ -103,7 +103,7 @@ def test_cache_with_only_an_anonymous_volume_moves_freely(mesh):
     a, b = mesh.engines
 
     def compose(engine, text, *arguments):
-        labels = {"starling.enable": "true", "starling.protocol": "tcp"}
+        labels = {"starling.enable": "true", "starling.protocol": "tcp", "starling.private": "false"}
         cache = {"image": IMAGE, "command": ["sh", "-c", store_script(text)], "expose": [PORT], "labels": labels, "stop_grace_period": "0s"}
         cache |= {"volumes": ["/data"], "tmpfs": ["/scratch"]}
         engine.host.write("/run/compose.yaml", json.dumps({"name": "blog", "services": {"cache": cache}}))
