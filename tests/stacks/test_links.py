@@ -393,6 +393,7 @@ class TestChanges:
         database.write("/etc/starling/conf.d/db.toml", '[[service]]\nname = "db.shop"\naddress = "127.0.0.1:5432"\nprotocol = "tcp"')
         database.run("install", "-d", "-o", "postgres", "/var/lib/db", "/run/postgresql")
         database.run(POSTGRES / "initdb", "--auth=trust", "--no-sync", "/var/lib/db", user="postgres")
+        database.write("/var/lib/db/pg_hba.conf", "host all all 247.0.0.0/8 trust\n")
         database.start("postgres", POSTGRES / "postgres", "-D", "/var/lib/db", user="postgres")
         database.start_agent()
         west.apply(link_to(east, exports=[*SHARED, "db.shop"]))

@@ -73,7 +73,7 @@ def prepare(machine: Machine, others: list[str]) -> None:
     machine.shell("ln -sf /usr/bin/redis-check-rdb /usr/local/bin/redis-server")
     units = {
         "http": f"python3 -m http.server {HTTP_PORT} --bind 127.0.0.1 --directory /srv/http",
-        "redis": f"/usr/local/bin/redis-server --port {REDIS_PORT} --save ''",
+        "redis": f"/usr/local/bin/redis-server --port {REDIS_PORT} --save '' --protected-mode no",
         "caller": f"python3 /root/caller.py all {' '.join(others)}",
     }
     for unit, command in units.items():

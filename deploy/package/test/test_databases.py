@@ -4,10 +4,10 @@ import hashlib
 import itertools
 
 import pytest
-from installation import install, join, paused_connections
-from testnet import MAX_WAIT_SECONDS, CommandFailed, until
-from testnet.examples import install_example
+from installation import change_release, install, join, paused_connections
+from testnet import MAX_WAIT_SECONDS, ROOT, CommandFailed, run, until
 from testnet.rabbitmq import configure_broker, is_one_cluster
+from testnet.releases import COMMITS, PREVIOUS
 
 pytestmark = pytest.mark.sequential
 
@@ -31,10 +31,11 @@ def digest(lines):
 
 @pytest.fixture(scope="module")
 def machines(network, packages, starling):
+    released_example = run("git", "show", f"{COMMITS[PREVIOUS]}:examples/clusters/rabbitmq/rabbit.toml", cwd=ROOT)
     machines = [network.add(name, programs=PROGRAMS) for name in "abc"]
     for machine in machines:
         install(machine, packages.previous)
-        install_example(machine, "rabbitmq/rabbit.toml")
+        machine.write("/etc/starling/conf.d/rabbit.toml", released_example)
         join(starling, machine, network, ["db", "rabbit"], DB if machine.name == "a" else "")
     return machines
 
@@ -67,7 +68,7 @@ def test_transactions_and_a_dump_survive_the_upgrade_of_every_host(machines, pac
     dumped = []
     for machine in machines:
         dumped += itertools.islice(dump.stdout, ROWS // 10)
-        install(machine, packages.current)
+        change_release(machine, packages.current)
         machine.shell("starling check --wait --timeout 60s")
         until(f"{machine.name} has resumed connections", lambda machine=machine: paused_connections(machine, "resumed"))
 
