@@ -43,8 +43,8 @@ pub struct UpgradeOptions {
     /// Stop all agents before the new version starts.
     #[arg(long)]
     pub full_stop: bool,
-    /// Requests per second of each of the two clients.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=5_000))]
+    /// Requests per second of each of the two clients. The default suits debug builds on a slow machine.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=5_000))]
     #[arg(conflicts_with = "full_stop")]
     pub rate: u32,
 }
