@@ -123,10 +123,10 @@ fn different_group_key_is_reported_instead_of_a_blocked_port() {
 fn node_without_reachable_seed_is_reported_as_alone() {
     let mut mesh = MeshPlan::new("alone", 2).prepare(|_, _| {});
     mesh.start_agent(1);
-    wait_until(WAIT_TIMEOUT, "the node is ready without its seed", || {
-        mesh.starling(1, &["check"]).stdout.contains("ready        yes")
-    });
+    wait_until(WAIT_TIMEOUT, "the node has given up waiting", || mesh.agent(1).log().contains("no seed has responded"));
     assert!(finds(&mesh, 1, "seeds", "this node is alone"));
+    assert!(finds(&mesh, 1, "ready", "no member has sent the mesh's policies yet"), "{:?}", failing(&mesh, 1));
+
     mesh.start_agent(0);
     wait_until(WAIT_TIMEOUT, "it has found its seed", || failing(&mesh, 1).is_empty());
 }
