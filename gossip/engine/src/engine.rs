@@ -520,7 +520,8 @@ impl Engine {
     /// Forgets an outdated node, and does not contact it again.
     fn expel(&mut self, outdated: OutdatedNode) {
         let node = outdated.identity.node_id;
-        self.cx.outdated.add(outdated, self.cx.now);
+        let limits = self.cx.admission.get_mut(node).map(|peer| std::mem::take(&mut peer.limits));
+        self.cx.outdated.add(outdated, limits, self.cx.now);
         self.cx.publish.members(self.cx.now);
         self.discovered.on_reached(node);
         self.cx.catalog.forget(node);

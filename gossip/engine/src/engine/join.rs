@@ -294,10 +294,9 @@ impl Engine {
         name: &SpiffeId,
         state: &v1::JoinState,
     ) -> Result<(), Refusal> {
-        let own_record = state
-            .records
-            .iter()
-            .find(|record| record.key == NODE_KEY && record.owner[..] == identity.node_id.as_bytes()[..]);
+        let own_record = state.records.iter().find(|record| {
+            record.key == NODE_KEY && !record.withdrawn && record.owner[..] == identity.node_id.as_bytes()[..]
+        });
         let description = own_record.and_then(|record| catalog::read_node_record(record.body.clone()).ok());
 
         // Without a number in the state, only the node record tells. If that did not fit, it is checked when it arrives.
@@ -396,7 +395,11 @@ impl Engine {
         let node = identity.node_id;
         self.first_state.on_member_admitted(cx.now);
         self.departures.on_admitted(node);
-        cx.outdated.remove(node);
+        if let Some(limits) = cx.outdated.remove(node)
+            && let Some(peer) = cx.admission.get_mut(node)
+        {
+            peer.limits = limits;
+        }
         cx.membership.report_again(node);
         self.certificates.check_all_services(cx, node);
         cx.publish.member(node, cx.now);

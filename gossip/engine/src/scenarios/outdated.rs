@@ -9,7 +9,7 @@ use starling_proto::mesh::v1;
 use super::{Forged, World, secs};
 use crate::catalog::NODE_KEY;
 use crate::sim::{key, peer};
-use crate::{Event, Input, Output, Refusal, Seeds, State, notice};
+use crate::{Event, Input, Output, Refusal, Seeds, State, Violation, notice};
 
 fn set_release(world: &mut World, n: usize, protocol_version: u32, version: &str) {
     let record = v1::NodeRecord { version: version.to_owned(), protocol_version, ..Default::default() };
@@ -139,6 +139,41 @@ fn downgraded_member_is_removed() {
 
     assert_eq!(world.sees(0, 1), None);
     assert_eq!(outdated(&world, 0), ["n1 0.4.0"]);
+}
+
+#[test]
+fn member_that_poses_as_outdated_keeps_its_rate_limits() {
+    let mut world = World::mesh(1, 2);
+    let id = world.nodes[1].id;
+    let generation = world.nodes[1].engine.identity().generation;
+    let current = world.nodes[1].engine.join_state(None);
+    let mut old = current.clone();
+    for record in old.records.iter_mut().filter(|record| record.key == NODE_KEY) {
+        let description = v1::NodeRecord { version: "0.4.0".to_owned(), protocol_version: 5, ..Default::default() };
+        record.body = description.encode_to_vec().into();
+    }
+
+    // Each round stays within the burst of a new member.
+    let mut forged = Forged::new(&world, 1, 0);
+    for round in 0..2 {
+        for seq in 0..300 {
+            let body = v1::HealthFlip { service: "ns/default/svc/orders".to_owned(), ..Default::default() };
+            let seq = 10_000 + 300 * round + seq;
+            forged.packet.counter += 1;
+            forged.packet.notices =
+                vec![notice::sign(v1::NoticeKind::Health, generation, seq, &body, &key(1)).unwrap()];
+            world.input(0, Input::Datagram { from: world.gossip(1), bytes: forged.seal() });
+        }
+
+        for state in [&old, &old] {
+            world.input(0, Input::Joined { peer: peer("n1"), state: state.clone() });
+            assert!(world.nodes[0].engine.view().outdated.contains_key(&id));
+        }
+        world.input(0, Input::Joined { peer: peer("n1"), state: current.clone() });
+    }
+
+    let violations = world.nodes[0].engine.violations();
+    assert!(violations.get(&id).is_some_and(|kinds| kinds.contains_key(&Violation::NoticeFlood)), "{violations:?}");
 }
 
 #[test]
