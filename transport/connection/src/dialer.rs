@@ -15,7 +15,7 @@ use starling_proto::{ErrorCode, SpiffeId};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::drain::DrainWatch;
-use crate::error::{ConnectError, is_of_certificate};
+use crate::error::{ConnectError, is_busy, is_of_certificate};
 use crate::port::bound;
 use crate::raw_connection::{RawConnection, RecvStream, SendStream};
 use crate::silence_detector::{SilenceMonitor, SilenceMonitorHandle};
@@ -314,9 +314,7 @@ impl Dialer {
             }
             Err(CloseReason::Protocol(message)) => Err(ConnectError::Refused(message)),
             Err(CloseReason::LocallyClosed) => Err(ConnectError::Closed),
-            Err(CloseReason::PeerClosed { code: Some(ErrorCode::Overloaded | ErrorCode::Draining), .. }) => {
-                Err(ConnectError::Busy)
-            }
+            Err(CloseReason::PeerClosed { code: Some(code), .. }) if is_busy(code) => Err(ConnectError::Busy),
             Err(lost) => Err(ConnectError::Refused(lost.to_string())),
         }
     }

@@ -114,11 +114,7 @@ impl ConnectError {
                     Self::Refused(message)
                 }
             }
-            ConnectionError::ApplicationClosed(close)
-                if matches!(code(close.error_code.into_inner()), ErrorCode::Overloaded | ErrorCode::Draining) =>
-            {
-                Self::Busy
-            }
+            ConnectionError::ApplicationClosed(close) if is_busy(code(close.error_code.into_inner())) => Self::Busy,
             ConnectionError::ApplicationClosed(close) => {
                 Self::Refused(String::from_utf8_lossy(&close.reason).into_owned())
             }
@@ -216,6 +212,11 @@ impl StreamError {
     pub const fn processed(&self) -> Processed {
         self.code().processed()
     }
+}
+
+/// Whether a peer that closes a handshake with this code may accept the next one.
+pub(crate) const fn is_busy(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::Overloaded | ErrorCode::Draining)
 }
 
 /// Error code for the number of a stream reset.
