@@ -65,6 +65,12 @@ fn check(steps: &[(usize, Step)]) {
 }
 
 #[test]
+fn removed_editor_cannot_apply_an_unchanged_policy() {
+    let remove = Remove { target: Alice, namespace: None, stolen: false };
+    check(&[(0, remove), (0, only(None, Owner)), (0, only(None, Alice))]);
+}
+
+#[test]
 fn right_granted_across_a_partition_ends_with_its_administrator() {
     let give = Grant { to: Alice, right: Edit("bank") };
     check(&[(1, Split), (0, give), (2, Remove { target: Alice, namespace: None, stolen: false }), (0, Heal)]);

@@ -86,7 +86,9 @@ impl World {
                 });
                 let signer = self.signer(side, *by);
                 let is_new = self.expected[side].policy(*policy) != Some(&spec);
-                let may = !is_new || self.expected[side].may(*by, Right::Edit(namespace));
+                // An unchanged document needs no signature, but a key without any right is refused.
+                let has_right = |right| self.expected[side].may(*by, right);
+                let may = if is_new { has_right(Right::Edit(namespace)) } else { RIGHTS.into_iter().any(has_right) };
                 let output = self.change(at, &format!("apply -f - {signer}"), &manifest.to_string())?;
                 if as_expected(may, &output)? && is_new {
                     self.policy_changes.push((*by, *policy, Some(spec.clone())));
