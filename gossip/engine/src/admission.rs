@@ -36,6 +36,8 @@ const NOTICE_RATE: RateLimit = RateLimit { burst: 320, interval: Duration::from_
 const FORCE_LEAVE_RATE: RateLimit = RateLimit { burst: 32, interval: Duration::from_secs(2) };
 /// A violating member is logged at most this often.
 const REPORT_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_mins(1) };
+/// The rate limits of a removed peer are kept for this long. Each bucket refills sooner.
+const FORMER_LIMITS_TTL: Duration = Duration::from_mins(3);
 
 /// The admitted nodes: each has a credential of the mesh and has sent a packet or a state itself.
 #[derive(Debug)]
@@ -48,13 +50,22 @@ pub(crate) struct Admission {
     /// Keyed by the name and the gossip key in the certificate.
     joins: KeyedRateLimiter<(SpiffeId, Option<NodeId>)>,
     unknown_senders: TokenBucket,
+    /// The rate limits of removed peers, with the time of removal. Otherwise a member could reset its limits by getting
+    /// itself pruned or expelled.
+    former_limits: BTreeMap<NodeId, (PeerLimits, Instant)>,
 }
 
 impl Admission {
     pub(crate) fn new(limit: usize) -> Self {
-        let joins = KeyedRateLimiter::new(JOIN_RATE, MAX_JOINING_PEERS);
-        let unknown_senders = TokenBucket::default();
-        Self { peers: BTreeMap::new(), names: BTreeMap::new(), up: 0, limit, joins, unknown_senders }
+        Self {
+            peers: BTreeMap::new(),
+            names: BTreeMap::new(),
+            up: 0,
+            limit,
+            joins: KeyedRateLimiter::new(JOIN_RATE, MAX_JOINING_PEERS),
+            unknown_senders: TokenBucket::default(),
+            former_limits: BTreeMap::new(),
+        }
     }
 
     /// Rate limit before the costly signature check. Datagrams from a member's own address count for that member, all
@@ -185,7 +196,11 @@ impl Admission {
         }
 
         self.names.entry(proof.verified.spiffe.clone()).or_default().insert(node);
-        self.peers.insert(node, Peer::new(proof, identity, floor, now));
+        let mut peer = Peer::new(proof, identity, floor, now);
+        if let Some((limits, _)) = self.former_limits.remove(&node) {
+            peer.limits = limits;
+        }
+        self.peers.insert(node, peer);
 
         let mut removed = Vec::new();
         // Peers that are down are kept, but at most as many as there may be members.
@@ -193,16 +208,20 @@ impl Admission {
             let down = self.peers.iter().filter(|(id, peer)| **id != node && !peer.state.is_up());
             let Some(oldest) = down.min_by_key(|(_, peer)| peer.since).map(|(id, _)| *id) else { break };
             removed.push(oldest);
-            self.remove(oldest);
+            self.remove(oldest, now);
         }
         removed
     }
 
-    pub(crate) fn remove(&mut self, node: NodeId) -> Option<Peer> {
-        let peer = self.peers.remove(&node)?;
+    pub(crate) fn remove(&mut self, node: NodeId, now: Instant) {
+        let Some(peer) = self.peers.remove(&node) else { return };
         self.up -= usize::from(peer.state.is_up());
         remove_name(&mut self.names, &peer.verified.spiffe, node);
-        Some(peer)
+
+        self.former_limits.retain(|_, (_, removed_at)| now < *removed_at + FORMER_LIMITS_TTL);
+        if self.former_limits.len() < MEMBER_LIMIT {
+            self.former_limits.insert(node, (peer.limits, now));
+        }
     }
 }
 

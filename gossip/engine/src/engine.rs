@@ -292,7 +292,7 @@ impl Engine {
     /// Removes a member from all parts.
     fn forget(&mut self, node: NodeId) {
         let cx = &mut self.cx;
-        cx.admission.remove(node);
+        cx.admission.remove(node, cx.now);
         if let Some(identity) = cx.membership.get(node).map(|member| member.id().0) {
             cx.membership.forget(identity, cx.now);
         }
@@ -520,8 +520,7 @@ impl Engine {
     /// Forgets an outdated node, and does not contact it again.
     fn expel(&mut self, outdated: OutdatedNode) {
         let node = outdated.identity.node_id;
-        let limits = self.cx.admission.get_mut(node).map(|peer| std::mem::take(&mut peer.limits));
-        self.cx.outdated.add(outdated, limits, self.cx.now);
+        self.cx.outdated.add(outdated, self.cx.now);
         self.cx.publish.members(self.cx.now);
         self.discovered.on_reached(node);
         self.cx.catalog.forget(node);

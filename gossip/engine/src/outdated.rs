@@ -8,8 +8,6 @@ use std::time::{Duration, Instant};
 
 use starling_proto::{MEMBER_LIMIT, MemberIdentity, NodeId};
 
-use crate::admission::PeerLimits;
-
 /// A node is forgotten at the first sweep after this time without a sign of life. While it runs, it dials its seeds and members at least
 /// every two minutes.
 const TTL: Duration = Duration::from_mins(3);
@@ -33,50 +31,39 @@ impl OutdatedNode {
     }
 }
 
-#[derive(Debug)]
-struct Entry {
-    node: OutdatedNode,
-    last_seen: Instant,
-    /// The rate limits that the node had as a member. Without them, a member could reset its limits by posing as outdated.
-    limits: Option<PeerLimits>,
-}
-
+/// The outdated nodes, each with the time of its last sign of life.
 #[derive(Debug, Default)]
-pub(crate) struct OutdatedNodes(BTreeMap<NodeId, Entry>);
+pub(crate) struct OutdatedNodes(BTreeMap<NodeId, (OutdatedNode, Instant)>);
 
 impl OutdatedNodes {
-    /// `limits` is `None` unless the node was a member until now.
-    pub(crate) fn add(&mut self, node: OutdatedNode, limits: Option<PeerLimits>, now: Instant) {
+    pub(crate) fn add(&mut self, node: OutdatedNode, now: Instant) {
         let id = node.identity.node_id;
-        let earlier_limits = self.remove(id);
-
-        if self.0.len() < MEMBER_LIMIT {
-            self.0.insert(id, Entry { node, last_seen: now, limits: limits.or(earlier_limits) });
+        if self.0.len() < MEMBER_LIMIT || self.0.contains_key(&id) {
+            self.0.insert(id, (node, now));
         }
     }
 
-    /// Returns the rate limits that the node had as a member.
-    pub(crate) fn remove(&mut self, node: NodeId) -> Option<PeerLimits> {
-        self.0.remove(&node)?.limits
+    pub(crate) fn remove(&mut self, node: NodeId) {
+        self.0.remove(&node);
     }
 
     /// A member lists this identity as up, or the node has announced itself. Returns whether it is known to be outdated.
     pub(crate) fn on_reported(&mut self, identity: &MemberIdentity, now: Instant) -> bool {
-        let Some(entry) = self.0.get_mut(&identity.node_id) else { return false };
-        if identity.generation > entry.node.identity.generation {
+        let Some((known, seen)) = self.0.get_mut(&identity.node_id) else { return false };
+        if identity.generation > known.identity.generation {
             return false;
         }
 
-        entry.last_seen = now;
+        *seen = now;
         true
     }
 
     /// Forgets the nodes that have shown no sign of life. Returns whether there were any.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
-        self.0.extract_if(.., |_, entry| entry.last_seen + TTL <= now).count() > 0
+        self.0.extract_if(.., |_, (_, seen)| *seen + TTL <= now).count() > 0
     }
 
     pub(crate) fn by_id(&self) -> BTreeMap<NodeId, OutdatedNode> {
-        self.0.iter().map(|(id, entry)| (*id, entry.node.clone())).collect()
+        self.0.iter().map(|(id, (node, _))| (*id, node.clone())).collect()
     }
 }

@@ -395,11 +395,7 @@ impl Engine {
         let node = identity.node_id;
         self.first_state.on_member_admitted(cx.now);
         self.departures.on_admitted(node);
-        if let Some(limits) = cx.outdated.remove(node)
-            && let Some(peer) = cx.admission.get_mut(node)
-        {
-            peer.limits = limits;
-        }
+        cx.outdated.remove(node);
         cx.membership.report_again(node);
         self.certificates.check_all_services(cx, node);
         cx.publish.member(node, cx.now);

@@ -177,6 +177,20 @@ fn member_that_poses_as_outdated_keeps_its_rate_limits() {
 }
 
 #[test]
+fn withdrawn_node_record_is_no_sign_of_an_old_release() {
+    let mut world = World::mesh(1, 2);
+    let mut state = world.nodes[1].engine.join_state(None);
+    for record in state.records.iter_mut().filter(|record| record.key == NODE_KEY) {
+        record.withdrawn = true;
+        record.body.clear();
+    }
+
+    world.input(0, Input::Joined { peer: peer("n1"), state });
+
+    assert!(outdated(&world, 0).is_empty());
+}
+
+#[test]
 fn old_backup_of_a_member_does_not_displace_it() {
     for generation in [500, 2_000] {
         let mut world = World::mesh(1, 2);
