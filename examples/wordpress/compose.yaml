@@ -1,9 +1,10 @@
-# WordPress on two hosts with one database. Only the labels concern the mesh; docs/guides/containers.md explains them.
+# WordPress on two hosts with one database. Only the labels and the profile concern the mesh; docs/guides/containers.md explains them.
 name: blog
 
 services:
   db:
     image: mariadb
+    profiles: [database]
     restart: always
     environment:
       MARIADB_DATABASE: wordpress
@@ -18,7 +19,8 @@ services:
   wordpress:
     image: wordpress
     restart: always
-    depends_on: [db]
+    depends_on:
+      db: { condition: service_started, required: false }
     environment:
       WORDPRESS_DB_HOST: db
       WORDPRESS_DB_NAME: wordpress
@@ -27,6 +29,7 @@ services:
     labels:
       starling.enable: "true"
       starling.public: blog.example.com
+      starling.replicated: "true"
 
 volumes:
   data:

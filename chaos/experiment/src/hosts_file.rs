@@ -131,6 +131,9 @@ impl HostsFile {
             }
 
             let entry = config.service(&own, &address.to_string());
+            // The file itself says that these hosts run the service together.
+            entry.set("replicated", true);
+
             let port = service.port.map(|port| ("port", toml::Value::from(i64::from(port))));
             let protocol = service.protocol.map(|protocol| ("protocol", protocol.to_string().into()));
             let instance = service.instance.as_ref().map(|instance| ("instance", instance.as_str().into()));

@@ -158,6 +158,9 @@ impl ServiceConfig {
 
     /// Sets the protocol, such as `http` or `tcp`.
     pub fn protocol(&mut self, protocol: &str) -> &mut Self {
+        if matches!(protocol, "tcp" | "detect") {
+            self.set("replicated", true);
+        }
         self.set("protocol", protocol)
     }
 }

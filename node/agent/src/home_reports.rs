@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_admin::{HeldReport, HomeReport, HomeSource};
 use starling_history::EndpointId;
 use starling_proto::{
-    CONTAINER_LABEL, Endpoint, Finding, Home, Homes, NodeId, POD_SUFFIX, Place, REPLICATED_LABEL, ServiceName,
-    Services, Severity, VOLUMES_LABEL,
+    CONTAINER_LABEL, Endpoint, Finding, HELD_WITH_LABEL, Home, Homes, NodeId, POD_SUFFIX, Place, REPLICATED_LABEL,
+    ServiceName, Services, Severity, VOLUMES_LABEL,
 };
 
 use crate::registry::Registry;
@@ -68,7 +68,7 @@ impl<'m> Mesh<'m> {
     fn report(&self, service: &ServiceName, first_seen: FirstSeen) -> Option<HomeReport> {
         let instances = self.services.get(service).map_or(&[][..], |instances| instances);
         let declared = self.declared.get(service);
-        let (held, serving): (Vec<_>, Vec<_>) = instances.iter().partition(|instance| instance.is_held_for_tcp());
+        let (held, serving): (Vec<_>, Vec<_>) = instances.iter().partition(|instance| instance.is_outside_home());
 
         // The report of the service with the declaration explains the holds of the port's other names.
         let held = held.into_iter().filter(|instance| declared.is_some() || !self.shares_excluded_port(instance));
@@ -79,16 +79,7 @@ impl<'m> Mesh<'m> {
         let (source, places) = match (declared, first_seen) {
             (Some(Home::Anywhere), _) => (HomeSource::Declared, BTreeSet::new()),
             (Some(Home::Places(places)), _) => (HomeSource::Declared, places.clone()),
-            // The home has one member for all configured instances.
-            (None, Some((mut places, _))) => {
-                places.extend(
-                    serving
-                        .iter()
-                        .filter(|instance| instance.data_set().is_of_hosts())
-                        .map(|instance| instance.place()),
-                );
-                (HomeSource::FirstSeen, places)
-            }
+            (None, Some((places, _))) => (HomeSource::FirstSeen, places),
             (None, None) => (HomeSource::None, BTreeSet::new()),
         };
 
@@ -109,11 +100,11 @@ impl<'m> Mesh<'m> {
 
         let has_undeclared_storage = |instance: &&Endpoint| {
             let is_exempt = instance.labels.contains_key(REPLICATED_LABEL) || has_strict_check(instance);
-            instance.has_storage() && !instance.data_set().is_of_hosts() && !is_exempt
+            instance.has_volume() && !is_exempt
         };
         Some(HomeReport {
             service: service.clone(),
-            down: source != HomeSource::None && instances.iter().all(Endpoint::is_held_for_tcp),
+            down: source != HomeSource::None && instances.iter().all(Endpoint::is_outside_home),
             source,
             places: places.into_iter().collect(),
             tcp,
@@ -127,7 +118,14 @@ impl<'m> Mesh<'m> {
         let other_names = self.other_names(instance).filter(|other| !self.declared.contains_key(&other.key.service));
         let other_names = other_names.map(|other| other.key.service.clone());
 
+        let service = instance.key.service.to_string();
+        let neighbors = self.held.get(&instance.key.node).into_iter().flatten();
+        let callers = neighbors.filter(|other| other.labels.get(HELD_WITH_LABEL) == Some(&service));
+        let held_with: BTreeSet<_> = callers.map(|caller| caller.key.service.clone()).collect();
+
         HeldReport {
+            all_protocols: instance.is_held(),
+            held_with: held_with.into_iter().collect(),
             place: instance.place(),
             instance: instance.instance.to_string(),
             container: instance.labels.get(CONTAINER_LABEL).map(str::to_owned),
@@ -156,17 +154,17 @@ fn has_strict_check(instance: &Endpoint) -> bool {
     instance.all_ports().any(Endpoint::is_strict)
 }
 
-/// The instances that share TCP connections although they may have different data, unless all are labelled as replicated.
-/// `tcp`: the service is known to get such connections.
+/// The instances that share the calls although they may have different data, unless all are labelled as replicated.
+/// `tcp`: the service is known to get TCP connections that are not HTTP.
 fn pooled(serving: &[&Endpoint], tcp: bool) -> Vec<String> {
-    if !tcp {
-        return Vec::new();
-    }
-
     let may_have_data = |instance: &&Endpoint| {
         let has_volumes = instance.labels.contains_key(VOLUMES_LABEL);
         let is_stateless = !has_volumes && !instance.has_storage() && !instance.spiffe.node().ends_with(POD_SUFFIX);
-        instance.may_be_database() && !is_stateless && !instance.is_draining() && !has_strict_check(instance)
+        let is_database = tcp && instance.may_be_database() && !is_stateless;
+
+        // An egress has no target, and leads to the same host from each node.
+        let is_exempt = instance.is_draining() || has_strict_check(instance) || instance.target.is_none();
+        (is_database || instance.has_volume()) && !is_exempt
     };
     let sharing: Vec<_> = serving.iter().copied().filter(may_have_data).collect();
 
@@ -174,7 +172,7 @@ fn pooled(serving: &[&Endpoint], tcp: bool) -> Vec<String> {
     let Some(first) = sharing.iter().copied().find(|instance| !is_replicated(instance)) else { return Vec::new() };
     let has_other_data = |other: &&Endpoint| {
         !other.data_set().matches(&first.data_set())
-            || other.labels.get(VOLUMES_LABEL) != first.labels.get(VOLUMES_LABEL)
+            || (tcp && other.labels.get(VOLUMES_LABEL) != first.labels.get(VOLUMES_LABEL))
     };
 
     if !sharing.iter().any(has_other_data) {
@@ -235,14 +233,14 @@ mod tests {
         let replica = |n| container(n, Protocol::Tcp, &[REPLICATED_LABEL]);
         let vm = Endpoint { labels: starling_proto::LabelSet::default(), ..plain.clone() };
         let spiffe = SpiffeId::try_new(vm.spiffe.trust_domain().clone(), "db-0.default.pod").unwrap();
-        let pod = Endpoint { protocol: Protocol::Tcp, spiffe, ..endpoint("db", 3) };
+        let pod = Endpoint { protocol: Protocol::Tcp, spiffe, target: vm.target, ..endpoint("db", 3) };
 
         for (instances, is_pooled) in [
             ([plain.clone(), container(2, Protocol::Tcp, &[])], true),
             ([plain, replica(2)], true),
             ([vm.clone(), pod], true),
             ([replica(1), replica(2)], false),
-            ([vm.clone(), Endpoint { labels: vm.labels, ..container(2, Protocol::Tcp, &[]) }], false),
+            ([vm.clone(), Endpoint { labels: vm.labels, ..container(2, Protocol::Tcp, &[]) }], true),
         ] {
             assert_eq!(first_seen(&instances, false).pooling().is_some(), is_pooled, "{instances:?}");
         }
@@ -259,6 +257,19 @@ mod tests {
             let report = Mesh::new(&catalog(&[first.clone(), second]), &declared).report(&first.key.service, None);
             assert_eq!(report.unwrap().pooling().is_some(), is_pooled);
         }
+    }
+
+    #[test]
+    fn container_that_may_use_a_held_copy_is_reported_with_that_copy() {
+        let copy = container(2, Protocol::Detect, &[]).to_held();
+        let labels = [(starling_proto::HELD_LABEL, "true"), (HELD_WITH_LABEL, "db")].into_iter().collect();
+        let web = Endpoint { labels, ..endpoint("web", 2) };
+
+        let report = first_seen(&[container(1, Protocol::Detect, &[]), copy, web.clone()], false);
+        let hold = effective_hold(&report).unwrap();
+
+        assert!(hold.message.ends_with("n2 is held; the containers of web beside it get no mesh calls"), "{hold:?}");
+        assert!(hold.severity == Severity::Error && report.concerns(&web.key.service));
     }
 
     #[test]

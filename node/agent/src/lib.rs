@@ -67,7 +67,7 @@ use check::Checker;
 use cluster_keys::ClusterKeys;
 pub use cluster_keys::check_key_url;
 use containers::Containers;
-pub use containers::upgrade_check::ContainerCalls;
+pub use containers::upgrade_check::{ContainerCalls, ContainerHomes};
 use control::Control;
 use data_plane::Shards;
 use dns::DnsServers;
@@ -216,7 +216,7 @@ impl Node {
 
         let damaged_files = DamagedFiles::default();
         let registry = Registry::new(&config.node, &proxy, &membership, has_run, &damaged_files);
-        let mut registrations = Registrations::load(&registry, &damaged_files);
+        let mut registrations = Registrations::load(&registry, &instances, &damaged_files);
         registrations.apply_configuration(&config, instances).await;
         let local_programs = local_programs::LocalPrograms::new(&proxy, &recorder);
         local_programs.update(&config, &registrations.services(&config)).await;

@@ -6,11 +6,13 @@
 
 mod admission;
 pub(crate) mod configured;
+mod deployments;
 mod first_seen;
 mod holds;
 pub(crate) mod homes;
 mod instance;
 mod migrate;
+pub(crate) mod neighbors;
 mod record;
 pub(crate) mod registered;
 mod saved_numbers;
@@ -23,6 +25,7 @@ use std::sync::Arc;
 use admission::{Admitted, Entry};
 pub use admission::{Refusal, RefusalCause};
 use arc_swap::ArcSwap;
+use deployments::Deployments;
 use homes::{SavedHomes, SharedHomes};
 pub use instance::{ExternalHost, Instance, InstancePort, Target};
 use record::{PortHealth, Standing};
@@ -64,6 +67,7 @@ pub struct Registry {
 /// The part of the registry that is kept on disk, or in the catalog.
 struct Saved {
     numbers: SavedNumbers,
+    deployments: Deployments,
     homes: SavedHomes,
     /// The standing in the current record of each instance.
     published: BTreeMap<MeshName, Standing>,
@@ -80,6 +84,7 @@ impl Registry {
     ) -> Self {
         let homes = SavedHomes::load(&node.data_dir, has_run, damaged);
         let numbers = SavedNumbers::load(&node.data_dir, damaged);
+        let deployments = Deployments::load(&node.data_dir, has_run, damaged);
 
         Self {
             proxy: Arc::clone(proxy),
@@ -87,7 +92,7 @@ impl Registry {
             node: node.clone().into(),
             admitted: Arc::default(),
             homes: homes.shared.clone(),
-            saved: Arc::new(Saved { numbers, homes, published: BTreeMap::new() }.into()),
+            saved: Arc::new(Saved { numbers, deployments, homes, published: BTreeMap::new() }.into()),
         }
     }
 
@@ -132,6 +137,7 @@ impl Registry {
         let changes = endpoint_changes(&before, &after, &self.node.name, still_runs);
         self.forget_later(self.proxy.inbound.services.apply(changes, &after.refused_endpoints()));
         saved.numbers.save(&after).await;
+        saved.deployments.update(&before, &after).await;
 
         let mut applied = Applied { refusals: after.refusals_of(update), ..Applied::default() };
         for old in before.entries.values() {
@@ -172,6 +178,7 @@ impl Registry {
 
         saved.homes.review(self, &admitted).await;
         saved.numbers.repair().await;
+        saved.deployments.repair().await;
         self.publish_standings(&mut saved, &admitted).await;
     }
 
@@ -180,17 +187,22 @@ impl Registry {
         saved.published.retain(|name, _| admitted.entries.contains_key(name));
 
         for (name, entry) in &admitted.entries {
-            if saved.published.get(name) != Some(&self.standing(entry)) {
+            if saved.published.get(name) != Some(&self.standing(saved, entry)) {
                 self.register(saved, entry).await;
             }
         }
     }
 
-    fn standing(&self, entry: &Entry) -> Standing {
-        let mut standing = Standing { home: self.homes.record(entry, &self.node.name), holds: BTreeMap::new() };
+    fn standing(&self, saved: &Saved, entry: &Entry) -> Standing {
+        let mut standing = Standing {
+            home: self.homes.record(entry, &self.node.name),
+            holds: BTreeMap::new(),
+            held_with: saved.homes.held_with.get(&entry.instance.mesh_name()).cloned(),
+            deployed_ms: saved.deployments.time_of(&entry.instance),
+        };
         for endpoint in self.endpoints_of(entry) {
             standing.holds.insert(endpoint.number, endpoint.hold());
-            standing.home.has_connections |= entry.instance.may_be_database() && endpoint.has_connections();
+            standing.home.has_connections |= endpoint.protocol.may_be_opaque() && endpoint.has_connections();
             standing.home.has_local_callers |= endpoint.has_local_callers();
         }
         standing
@@ -290,7 +302,7 @@ impl Registry {
             endpoint.is_some_and(|endpoint| endpoint.status.is_closed())
         };
 
-        let standing = self.standing(entry);
+        let standing = self.standing(saved, entry);
         let record = record::build(&entry.instance, entry.number, &self.node, &standing, health, is_closed);
         saved.published.insert(entry.instance.mesh_name(), standing);
         let _ = self.membership.register(record).await;

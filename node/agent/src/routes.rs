@@ -15,7 +15,7 @@ use starling_documents::{Period, Store, TrialDocument};
 use starling_gossip::View;
 use starling_history::{BackendCount, FaultCount, InjectedFault, RouteBackend, RouteCounts, RouteRule};
 use starling_membership::Trials;
-use starling_proto::version::version_name;
+use starling_proto::version::{Deployment, version_name};
 use starling_proto::{RouteSettings, ServiceName, VERSION_LABEL, joined};
 use starling_proxy::Discovery;
 use starling_routes::{
@@ -219,7 +219,8 @@ fn finished_backends(rule: &Rule, serving: &Serving) -> Vec<RouteBackend> {
             .map_or_else(|| OTHER_VERSIONS.to_owned(), |label| format!("{}-{}", parent.name(), version_name(label))),
         service: Some(parent.to_string()),
         version: label.map(str::to_owned),
-        is_demoted: rule.demotes(parent, label),
+        is_demoted: matches!(serving, Serving::Demoted(_))
+            && rule.demotes(parent, Deployment { label, ..Deployment::default() }),
     };
     labels.into_iter().map(backend).collect()
 }

@@ -195,7 +195,11 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
     let is_silent = is_silent(state, &endpoint);
 
     let (state, chosen, why) = match endpoint.condition() {
-        Condition::Held => (EndpointState::Unhealthy, false, why),
+        Condition::Held => {
+            let copy = endpoint.labels.get(starling_proto::HELD_WITH_LABEL);
+            let why = copy.map_or(why, |copy| format!("it may use the held copy of {copy} on its host"));
+            (EndpointState::Unhealthy, false, why)
+        }
         Condition::Starting | Condition::CheckFails | Condition::Down if is_flapping(state, &endpoint) => {
             (EndpointState::Unhealthy, chosen, "its node keeps failing: avoided until it is steady for 30 s".to_owned())
         }
@@ -256,6 +260,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         strict: endpoint.is_strict() && !endpoint.is_held(),
         standby: endpoint.is_standby(),
         place: endpoint.place(),
+        deployed_ms: endpoint.deployed_ms,
         knows_homes: true,
         further_ports: Vec::new(),
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use starling_admin::{EndpointReport, EndpointState};
+use starling_proto::version::{Deployment, VersionScope};
 use starling_proto::{CHECK_FAILS_LABEL, ServiceName, VERSION_LABEL};
 use starling_routes::Rule;
 
@@ -31,13 +32,18 @@ impl Instances {
     fn serving(&self, parent: &ServiceName, rule: &Rule) -> Vec<&EndpointReport> {
         let in_service = self.endpoints.get(parent).into_iter().flatten().filter(|endpoint| is_in_service(endpoint));
         let (demoted, preferred): (Vec<_>, Vec<_>) =
-            in_service.partition(|endpoint| rule.demotes(parent, version(endpoint)));
+            in_service.partition(|endpoint| rule.demotes(parent, endpoint.deployment()));
         if preferred.is_empty() { demoted } else { preferred }
     }
 
     /// The labels of the versions that get the requests of a finished split. `None` stands for instances without one.
     pub(crate) fn serving_versions(&self, parent: &ServiceName, rule: &Rule) -> BTreeSet<Option<&str>> {
         self.serving(parent, rule).into_iter().map(version).collect()
+    }
+
+    /// The versions of the instances of a service.
+    pub(crate) fn deployments(&self, service: &ServiceName) -> impl Iterator<Item = Deployment<'_>> {
+        self.endpoints.get(service).into_iter().flatten().map(EndpointReport::deployment)
     }
 
     /// Whether an instance of the service has no label `version`.
@@ -48,10 +54,18 @@ impl Instances {
     /// Sets the shares in the reports on the backends of a finished split. Each usable instance counts the same.
     pub(crate) fn share_finished(&self, parent: &ServiceName, rule: &Rule, reports: &mut [BackendReport]) {
         let serving = self.serving(parent, rule);
-        let do_losers_serve = serving.iter().any(|endpoint| rule.demotes(parent, version(endpoint)));
+        let do_losers_serve = serving.iter().any(|endpoint| rule.demotes(parent, endpoint.deployment()));
 
         for (report, backend) in reports.iter_mut().zip(&rule.backends) {
             if backend.is_service && !backend.is_standby && backend.weight == 0 {
+                let version = VersionScope::whole(backend.version(parent));
+                let redeployed = serving.iter().filter(|endpoint| version.contains(endpoint.deployment())).count();
+                if redeployed > 0 && !do_losers_serve {
+                    report.usable = redeployed;
+                    report.left_out = None;
+                    continue;
+                }
+
                 report.is_demoted = true;
                 report.left_out = match report.usable {
                     0 => Some("it is demoted, and has no ready instance".to_owned()),

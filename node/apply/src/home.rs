@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use starling_admin::{EndpointReport, EndpointState};
 use starling_documents::{Document, HOME_KIND, HomeDocument, Refusal, RefusalKind, Store};
 use starling_proto::{
-    CONTAINER_LABEL, HELD_TCP_LABEL, Home, Place, REPLICATED_LABEL, VOLUMES_LABEL, clock, nearest, node_list,
+    CONTAINER_LABEL, HELD_TCP_LABEL, HELD_WITH_LABEL, Home, Place, REPLICATED_LABEL, VOLUMES_LABEL, clock, nearest,
+    node_list,
 };
 
 /// Refuses a home that would fail calls.
@@ -118,7 +119,8 @@ pub fn unsettled_places<'e>(home: &Home, endpoints: &'e [EndpointReport]) -> BTr
     for endpoint in endpoints {
         let place = &endpoint.place;
         let is_served = !endpoint.is_held() && !endpoint.labels.contains_key(HELD_TCP_LABEL);
-        let is_settled = if home.contains(place) { is_served } else { endpoint.is_held() };
+        let has_other_cause = endpoint.labels.contains_key(HELD_WITH_LABEL);
+        let is_settled = if home.contains(place) { is_served || has_other_cause } else { endpoint.is_held() };
         if !is_settled {
             unsettled.insert(place);
         }

@@ -210,7 +210,9 @@ impl<'s> Split<'s> {
         let rules = list(&mut self.document["spec"]["rules"]);
         rules.resize(rules.len().max(self.index + 1), json!({}));
         let backends = list(&mut rules[self.index]["backendRefs"]);
-        let previous_fallback = backends.extract_if(.., |backend| backend["kind"] == OTHER_VERSIONS_KIND).last();
+        let previous_fallback = backends.extract_if(.., |backend| backend["kind"] == OTHER_VERSIONS_KIND);
+        // A second one limits the demotions of a finished split.
+        let previous_fallback = previous_fallback.collect::<Vec<_>>().into_iter().next();
 
         let offered_port =
             |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
@@ -262,7 +264,7 @@ impl<'s> Split<'s> {
             };
             backend["weight"] == 0 && !self.weights.iter().chain(weights).any(is_named)
         };
-        while backends.len() + usize::from(needs_fallback) > MAX_BACKENDS
+        while backends.len() + usize::from(needs_fallback) + usize::from(self.must_finish) > MAX_BACKENDS
             && let Some(oldest) = backends.iter().position(is_retired)
         {
             backends.remove(oldest);
@@ -306,18 +308,6 @@ impl<'s> Split<'s> {
             }
         };
         rule.backends.iter().filter_map(classify).collect()
-    }
-
-    /// The further ports that no route names. All running versions get calls there, whatever their weights.
-    pub fn unsplit_ports(&self, table: &RouteTable, instances: &Instances) -> Vec<u16> {
-        let routes = table.service(self.service).map_or(&[][..], |routes| routes.routes());
-        let is_routed = |port: u16| {
-            let mut parents = routes.iter().flat_map(|route| &route.parents);
-            parents.any(|parent| parent.service == *self.service && parent.port == Some(port))
-        };
-
-        let declared = instances.offered.numbers(self.service).into_iter();
-        declared.filter(|port| instances.offered.is_further(self.service, *port) && !is_routed(*port)).collect()
     }
 
     /// Refuses a rule whose requests would all fail, and misspelled or ambiguous versions.

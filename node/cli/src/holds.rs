@@ -1,4 +1,4 @@
-//! The holds of services, as `endpoints`, `why`, `home` and `deregister` print them.
+//! The holds of services, as the commands print them.
 
 use serde::Serialize;
 use starling_admin::HomeReport;
@@ -23,6 +23,16 @@ pub(crate) async fn load(global: &Global, services: &[&ServiceName]) -> Vec<Hold
     let mut reports = global.client().homes().await.unwrap_or_default();
     reports.retain(|report| services.iter().any(|service| report.concerns(service)));
     of_reports(&reports)
+}
+
+/// Prints the holds that keep calls from an instance of these services.
+pub(crate) async fn print_effective(global: &Global, services: &[&ServiceName]) {
+    let reports = global.client().homes().await.unwrap_or_default();
+    let reports = reports.iter().filter(|report| services.iter().any(|service| report.concerns(service)));
+
+    for hold in reports.filter_map(HomeReport::hold).filter(|hold| hold.severity != Severity::Note) {
+        print_finding(hold);
+    }
 }
 
 pub(crate) fn of_reports(reports: &[HomeReport]) -> Vec<HoldNotice> {

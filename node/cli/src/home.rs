@@ -285,6 +285,8 @@ mod tests {
             container: container.map(str::to_owned),
             local_callers: false,
             other_names: Vec::new(),
+            all_protocols: true,
+            held_with: Vec::new(),
         }
     }
 

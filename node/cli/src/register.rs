@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Map, Value, json};
-use starling_admin::{ClientError, HomeReport, Registration, ServiceChange};
+use starling_admin::{ClientError, HeldReport, HomeReport, HomeSource, Registration, ServiceChange};
 use starling_config::probe_keys;
 use starling_proto::{InstanceName, MeshName, ServiceName};
 
@@ -17,6 +17,8 @@ use crate::holds;
 const NOT_HEALTHY: u16 = 424;
 /// Maximum wait until other nodes release their instances, after a deregistration has ended a home.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum wait until the other members have said where a newly registered service lives.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of polling whether a hold has ended.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -61,6 +63,9 @@ pub(super) struct Arguments {
     /// Label of the endpoint, such as version=v2; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
+    /// The instance has no data, or the same data as the others; only then do several hosts share TCP connections
+    #[arg(long)]
+    replicated: bool,
     /// User that the program runs as; its calls then have the identity of this service
     #[arg(long, value_name = "NAME|ID")]
     user: Option<String>,
@@ -162,6 +167,7 @@ impl Arguments {
             ("port_name", json!(self.port_name)),
             ("ports", json!((!ports.is_empty()).then_some(ports))),
             ("labels", json!(labels)),
+            ("replicated", json!(self.replicated.then_some(true))),
             ("user", json!(self.user.as_deref().map(number_or_text))),
             ("cgroup", json!(self.cgroup)),
             ("log", json!(self.log)),
@@ -193,6 +199,7 @@ fn set_key(table: &mut Map<String, Value>, path: &str, text: &str) -> Option<()>
 
 pub(super) async fn register(global: &Global, arguments: Arguments) -> Result<(), Failure> {
     let wait = arguments.wait;
+    let service = arguments.name.name.clone();
     let change = arguments.into_change()?;
     let started = Instant::now();
     let mut last_reason = String::new();
@@ -206,8 +213,30 @@ pub(super) async fn register(global: &Global, arguments: Arguments) -> Result<()
                     last_reason = response.error;
                 }
             }
-            result => return print_changes(global, &result?),
+            result => break print_changes(global, &result?)?,
         }
+    }
+
+    await_decision(global, &service).await;
+    holds::print_effective(global, &[&service]).await;
+    Ok(())
+}
+
+/// Waits while the agent holds an instance only because it is still asking where the service lives.
+async fn await_decision(global: &Global, service: &ServiceName) {
+    let is_asking = |report: &HomeReport| {
+        // The record of a founder follows a moment after its home.
+        let is_undecided = |held: &HeldReport| {
+            report.source == HomeSource::None || (report.down && report.places.contains(&held.place))
+        };
+        report.service == *service && report.held.iter().any(is_undecided)
+    };
+
+    let started = Instant::now();
+    while started.elapsed() < DECISION_TIMEOUT
+        && global.client().homes().await.unwrap_or_default().iter().any(is_asking)
+    {
+        tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
     }
 }
 

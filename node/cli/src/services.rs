@@ -59,7 +59,9 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let services = global.client().services_with_routed().await?;
     let services =
         filter_by_names(services, &arguments.services, "service", |service, name| is_named(&service.name, name))?;
-    SERVICES.print(global.output, &services)
+    SERVICES.print(global.output, &services)?;
+    holds::print_effective(global, &services.iter().map(|service| &service.name).collect::<Vec<_>>()).await;
+    Ok(())
 }
 
 /// Whether `name` is this service, with or without the DNS suffix.

@@ -134,9 +134,6 @@ async fn set_weights(
     if let Some(warning) = split.weakened_bans(&route) {
         output::report(&warning);
     }
-    if let Some(instances) = &instances {
-        warn_of_unsplit_ports(service, &split.unsplit_ports(&table, instances));
-    }
 
     let Split { document, index, .. } = split;
     let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
@@ -149,14 +146,6 @@ async fn set_weights(
         warn_of_inner_callers(global, &table, service).await;
     }
     Ok((document, changed))
-}
-
-fn warn_of_unsplit_ports(service: &ServiceName, ports: &[u16]) {
-    if !ports.is_empty() {
-        let message = format!("all versions of {service} get calls at port {}, whatever their weights", joined(ports));
-        let hint = "stop a version that must get none; to split an HTTP or gRPC port, apply a route that names it";
-        output::report(&Finding::warning(message).with_hint(hint));
-    }
 }
 
 fn sets_user_cookie(route: &Route) -> bool {

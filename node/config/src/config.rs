@@ -180,6 +180,7 @@ hosts_entry = false
 protocol = "tcp"
 port = 80
 labels = { version = "v1" }
+replicated = true
 split_by = "caller"
 traceparent = "start"
 user = "web"
@@ -362,6 +363,7 @@ http = "0.0.0.0:8080"
                 protocol: Protocol::Tcp,
                 port: 80,
                 labels: BTreeMap::from([("version".to_owned(), "v1".to_owned())]),
+                replicated: true,
                 public: None,
                 split_by: Some("caller".parse().unwrap()),
                 traceparent: Some("start".parse().unwrap()),

@@ -52,6 +52,9 @@ keys! {
         ports: Vec<(String, ServicePort)> = schema::named_tables(ports::HINT, ports::read_name);
         /// Labels, such as `{ version = "v1" }`. At most 16, each with up to 200 bytes including its value.
         labels: BTreeMap<String, String> = Type::new("table of strings", read_labels).or_empty();
+        /// The instance has no data, or the same data as the service's other instances. Only such a `tcp` or `detect` instance
+        /// gets connections outside the [home](homes.md) of its service.
+        replicated: bool = schema::boolean().default(false);
         /// Host names for an ingress with `acme` to serve, such as `"shop.example.com"`. See [Public sites](../guides/public-sites.md).
         public: Option<PublicNames> = Type::new("host name, or list of them", read_public).optional("none");
         /// Session affinity: keep the requests of a user at one endpoint, by the cookie, header or caller that this names, such as

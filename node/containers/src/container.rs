@@ -54,6 +54,9 @@ pub struct Container {
     pub pid: i32,
     /// Start of the main process, in clock ticks since boot. Distinguishes it from a later process with the same pid.
     pub start_ticks: Option<u64>,
+    /// When the container was created. A restart does not change it.
+    #[serde(default)]
+    pub created: Timestamp,
     /// When the main process started.
     pub started: Timestamp,
     /// The labels of Starling and of Compose. Others may contain secrets.
@@ -74,7 +77,7 @@ pub struct Container {
     /// The host's paths of the volumes and directories that it may write to.
     #[serde(default)]
     pub volumes: BTreeSet<String>,
-    /// Whether it has a named volume, or a writable directory of the host. `None` for a container that was not inspected,
+    /// Whether it has a volume, or a writable directory of the host. `None` for a container that was not inspected,
     /// and in stored data of 0.4.0 or earlier.
     pub storage: Option<bool>,
 }
@@ -149,6 +152,13 @@ impl Container {
         compose_label(&self.labels, "project").zip(compose_label(&self.labels, "service"))
     }
 
+    /// The Compose services that it names in `depends_on`.
+    pub fn dependencies(&self) -> impl Iterator<Item = &str> {
+        // The label has the form `db:service_healthy:false,cache:service_started:false`.
+        let entries = compose_label(&self.labels, "depends_on").unwrap_or_default().split(',');
+        entries.filter_map(|entry| entry.split(':').next()).filter(|name| !name.is_empty())
+    }
+
     /// Whether `docker compose run` has started it, with another command than that of its service.
     pub fn is_one_off(&self) -> bool {
         is_one_off(&self.labels)
@@ -186,7 +196,7 @@ impl Container {
         [self.stop_signal, Signal::SIGTERM as i32, Signal::SIGINT as i32].contains(&signal)
     }
 
-    /// Applies the stop signal. A container that takes no requests stays as it is.
+    /// Applies the stop signal. A container that fails its health check stays as it is, so that it never counts as healthy.
     pub(crate) fn drain(&mut self) {
         if self.lifecycle == Lifecycle::Ready || self.is_unchecked {
             self.lifecycle = Lifecycle::Stopping;
@@ -246,6 +256,8 @@ pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Defaul
 pub(crate) struct Inspection {
     id: String,
     name: String,
+    #[serde(default)]
+    created: String,
     state: State,
     config: Config,
     host_config: HostConfig,
@@ -330,7 +342,7 @@ impl Inspection {
     /// Returns `None` if the container does not run, or has no label of Starling. Its networks count as internal until they
     /// are inspected.
     pub(crate) fn into_container(self) -> Option<Container> {
-        let Self { id, name, state, config, host_config, network_settings, mounts } = self;
+        let Self { id, name, created, state, config, host_config, network_settings, mounts } = self;
         if state.pid <= 0 || !config.labels.keys().any(|key| is_own_label(key)) {
             return None;
         }
@@ -356,6 +368,7 @@ impl Inspection {
         Some(Container {
             pid: state.pid,
             start_ticks: start_ticks(state.pid),
+            created: created.parse().unwrap_or_default(),
             started: state.started_at.parse().unwrap_or_default(),
             exposed_ports: config.exposed_ports.keys().cloned().collect(),
             lifecycle,
@@ -391,10 +404,7 @@ mod tests {
     #[test]
     fn any_volume_is_storage_in_stored_data_of_0_4() {
         let volumes = ["/var/lib/docker/volumes/3f/_data".to_owned()].into();
-        let anonymous = Container { volumes, storage: Some(false), ..Container::default() };
-        assert!(!anonymous.has_storage());
-
-        let mut stored = serde_json::to_value(anonymous).unwrap();
+        let mut stored = serde_json::to_value(Container { volumes, ..Container::default() }).unwrap();
         stored.as_object_mut().unwrap().remove("storage").unwrap();
         assert!(Container::deserialize(stored).unwrap().has_storage());
         assert!(!Container::default().has_storage());

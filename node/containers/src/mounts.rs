@@ -2,16 +2,12 @@
 
 use serde::Deserialize;
 
-/// Length of the random name that Docker and Podman give an anonymous volume, in hexadecimal digits.
-const ANONYMOUS_NAME_LENGTH: usize = 64;
-
 /// An entry of `Mounts` in the inspection of a container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Mount {
     #[serde(rename = "Type")]
     kind: String,
-    name: String,
     source: String,
     #[serde(rename = "RW")]
     is_writable: bool,
@@ -23,20 +19,14 @@ impl Mount {
         (self.is_writable && !self.source.is_empty() && !is_single_file(&self.source)).then_some(&self.source)
     }
 
-    /// Whether this is a named volume, or a writable directory of the host.
+    /// Whether this is a volume, or a writable directory of the host.
     pub(crate) fn is_storage(&self) -> bool {
         match &*self.kind {
-            "volume" => !is_anonymous(&self.name),
+            "volume" => true,
             "bind" => self.writable_directory().is_some(),
             _ => false,
         }
     }
-}
-
-/// Only the name marks an anonymous volume in all versions of both engines. `HostConfig` does not: when Compose recreates a
-/// container, it passes on the anonymous volumes by their names.
-fn is_anonymous(volume: &str) -> bool {
-    volume.len() == ANONYMOUS_NAME_LENGTH && volume.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// A mounted file is configuration or a socket, and not storage.
@@ -51,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_named_volumes_and_writable_directories_are_storage() {
+    fn only_volumes_and_writable_directories_are_storage() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let file = directory.join("app.conf");
@@ -61,7 +51,7 @@ mod tests {
             (json!({ "Type": "volume", "Name": "shop_data", "Source": directory, "RW": true }), true),
             (json!({ "Type": "volume", "Name": "cafe", "Source": directory, "RW": false }), true),
             (json!({ "Type": "volume", "Name": "of_a_plugin", "Source": "", "RW": true }), true),
-            (json!({ "Type": "volume", "Name": "3f".repeat(32), "Source": directory, "RW": true }), false),
+            (json!({ "Type": "volume", "Name": "3f".repeat(32), "Source": directory, "RW": true }), true),
             (json!({ "Type": "bind", "Source": directory, "RW": true }), true),
             (json!({ "Type": "bind", "Source": directory, "RW": false }), false),
             (json!({ "Type": "bind", "Source": file, "RW": true }), false),

@@ -12,6 +12,8 @@ use starling_proto::MeshName;
 pub struct Sibling {
     /// The container's label `version`.
     pub version: Option<String>,
+    /// Unix time in milliseconds at which the container was created.
+    pub created_ms: u64,
     /// The host names that mean this container, and never its service.
     pub own_names: Vec<String>,
     /// The container has ended, but its callers may still use its address.
@@ -53,7 +55,8 @@ mod tests {
 
     #[test]
     fn only_its_address_and_its_own_names_mean_the_container() {
-        let sibling = Sibling { version: None, own_names: vec!["shop-api-1".to_owned()], is_gone: false };
+        let sibling =
+            Sibling { version: None, created_ms: 0, own_names: vec!["shop-api-1".to_owned()], is_gone: false };
 
         for authority in ["172.18.0.2:8080", "shop-api-1", "Shop-Api-1.shop_default:8080"] {
             assert!(sibling.is_meant_by(authority), "{authority}");

@@ -6,7 +6,7 @@ use std::time::Instant;
 use starling_proto::departure::RETURN_TIMEOUT;
 
 use super::backend::{Backend, closed_port};
-use super::client::{get, post};
+use super::client::{expect, expect_head, get, post, send_bytes};
 use super::nodes::{TestMesh, TestNode, eventually, wait_for};
 use super::routes::{fixed_versions, text, versions};
 use super::tcp::NO_GRACE;
@@ -63,6 +63,81 @@ async fn plain_deployment_gets_its_share_and_counts_as_other_versions() {
     })
     .await;
     assert_eq!(requests("backend=\"orders-v1\""), 0);
+}
+
+#[tokio::test]
+async fn new_instance_of_the_previous_version_gets_its_share_until_the_split_is_finished_again() {
+    let (mesh, [one, _two, web]) = fixed_versions("").await;
+    mesh.signed(&web, "split orders v2=100% --finish").await.succeeds();
+    let repeated = mesh.signed(&web, "split orders v2=100% --finish").await.succeeds();
+    assert!(repeated.stderr.contains("unchanged"), "{repeated:?}");
+
+    let _one = one.park().await.resume();
+    let returned = Backend::fixed("returned").await.address;
+    let _three = mesh.node("orders-3").offers("orders", returned).with("labels = { version = 'v1' }\n").start();
+    web.wait_for_endpoints("orders", 3).await;
+    expect_versions(&web, &["v2", "returned"]).await;
+
+    mesh.signed(&web, "split orders v2=100% --finish").await.fails(5, "version v1 of orders serves now");
+    mesh.signed(&web, "split orders v2=100% --finish --force").await.succeeds();
+    expect_versions(&web, &["v2"]).await;
+}
+
+#[tokio::test]
+async fn version_that_is_named_with_weight_0_is_demoted_before_it_has_an_instance() {
+    let (mesh, [_one, _two, web]) = fixed_versions("").await;
+    mesh.signed(&web, "split orders v2=100% v3=0% --finish").await.succeeds();
+    mesh.signed(&web, "split orders v2=100% --finish").await.succeeds();
+
+    let _three = deploy(&mesh, "orders-3", "v3").await;
+    web.wait_for_endpoints("orders", 3).await;
+    expect_versions(&web, &["v2"]).await;
+}
+
+#[tokio::test]
+async fn split_covers_the_ports_without_a_route() {
+    let mesh = TestMesh::new();
+    let web = mesh.node("web-1").start();
+    let mut nodes = Vec::new();
+    for version in ["v1", "v2"] {
+        let http = Backend::fixed(version).await.address;
+        let tcp = Backend::echo(version).await.address;
+        let only_v2 =
+            if version == "v2" { format!("ports.new = {{ address = '{http}', port = 83 }}\n") } else { String::new() };
+        let keys = format!(
+            "labels = {{ version = '{version}' }}\nreplicated = true\nports.api = {{ address = '{http}', port = 81 }}\n\
+             ports.events = {{ address = '{tcp}', port = 82, protocol = 'tcp' }}\n{only_v2}"
+        );
+        nodes.push(mesh.node(version).offers("orders", http).with(&keys).start());
+    }
+    web.wait_for_endpoints("orders", 2).await;
+
+    let request = async |port: u16| {
+        let head =
+            format!("POST http://orders.mesh:{port}/ HTTP/1.1\r\nhost: orders.mesh\r\ncontent-length: 0\r\n\r\n");
+        let mut stream = send_bytes(web.proxy(), head).await;
+        expect_head(&mut stream, 200).await;
+        stream
+    };
+    let connect = async || {
+        let mut stream = send_bytes(web.proxy(), "CONNECT orders.mesh:82 HTTP/1.1\r\nhost: orders\r\n\r\n").await;
+        expect_head(&mut stream, 200).await;
+        stream
+    };
+
+    for (weights, version) in [("v1=100% v2=0%", "v1"), ("v2=100% --finish", "v2")] {
+        mesh.signed(&web, &format!("split orders {weights}")).await.succeeds();
+        for _ in 0..20 {
+            expect(&mut request(81).await, version).await;
+            expect(&mut connect().await, version).await;
+        }
+        expect(&mut request(83).await, "v2").await;
+    }
+
+    nodes.pop().unwrap().stop().await.unwrap();
+    web.wait_for_endpoints("orders", 1).await;
+    expect(&mut request(81).await, "v1").await;
+    expect(&mut connect().await, "v1").await;
 }
 
 #[tokio::test]

@@ -26,8 +26,16 @@ async fn start_container(
     at: SocketAddr,
     protocol: &str,
 ) -> TestNode {
-    let node = mesh.node(name).offers_protocol("db", at, protocol).with(CONTAINER).start();
+    wait_for_home(web, name, mesh.node(name).offers_data("db", at, protocol).with(CONTAINER).start()).await
+}
 
+/// Like [`start_container`], for a program that detects the protocol.
+async fn start_program(mesh: &TestMesh, web: &TestNode, name: &'static str) -> TestNode {
+    let address = two_protocols(name).await.address;
+    wait_for_home(web, name, mesh.node(name).offers_data("db", address, "detect").start()).await
+}
+
+async fn wait_for_home(web: &TestNode, name: &str, node: TestNode) -> TestNode {
     wait_for("the decision", async { while !web.starling("home -o json").await.stdout.contains("first seen") {} })
         .await;
     eventually("the instance", || web.endpoints("db").iter().any(|endpoint| endpoint.node == name)).await;
@@ -116,6 +124,71 @@ async fn open(connection: &Connection, head: &v1::StreamHeader) -> (String, (Sen
 }
 
 #[tokio::test]
+async fn second_store_with_a_volume_gets_no_request_and_fails_the_check() {
+    let mesh = TestMesh::new();
+    let web = start_caller(&mesh);
+    let _old = start_container(&mesh, &web, "old", Backend::fixed("old").await.address, "http").await;
+    let _new = start_container(&mesh, &web, "new", Backend::fixed("new").await.address, "http").await;
+    wait_for_held(&web, HELD_LABEL, &["new"]).await;
+
+    for response in join_all((0..20).map(|_| call(web.listener("db"), post("/", "page")))).await {
+        assert_eq!(response.body, "old");
+    }
+    let check = web.starling("check -o json").await.stdout;
+    let reports: Vec<serde_json::Value> = serde_json::from_str(&check).unwrap();
+    assert!(reports.iter().any(|report| report["check"] == "databases" && report["state"] == "failed"), "{check}");
+
+    mesh.signed(&web, "home db --anywhere").await.succeeds();
+    wait_for("a request at the second store", async {
+        while call(web.listener("db"), get("/")).await.body != "new" {}
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn second_registration_is_held_until_it_is_replicated() {
+    let mesh = TestMesh::new();
+    let web = start_caller(&mesh);
+    let [old, new] = ["old", "new"].map(|name| mesh.node(name).may_run("db").start());
+    let register = async |node: &TestNode, name, options| {
+        let address = Backend::echo(name).await.address;
+        node.starling(&format!("register db --port 80 --protocol tcp --address {address}{options}")).await.succeeds()
+    };
+
+    assert!(!register(&old, "old", "").await.stderr.contains("held"));
+    new.wait_for_endpoints("db", 1).await;
+    let second = register(&new, "new", "").await.stderr;
+    assert!(
+        second.contains("db lives on old (first seen); new is held") && second.contains("--replicated"),
+        "{second}"
+    );
+
+    wait_for_held(&web, HELD_LABEL, &["new"]).await;
+    assert!(web.starling("services").await.stderr.contains("new is held"));
+    join_all((0..20).map(|_| session(&web, "old"))).await;
+
+    register(&new, "new", " --replicated").await;
+    wait_for_held(&web, HELD_LABEL, &[]).await;
+    let declared = mesh.signed(&web, "home db old").await.succeeds().stderr;
+    assert!(declared.contains("leaves out replicated instances: new"), "{declared}");
+}
+
+#[tokio::test]
+async fn deleted_home_keeps_the_registered_old_copy_held() {
+    let mesh = TestMesh::new();
+    let web = start_caller(&mesh);
+    let _old = start_program(&mesh, &web, "old").await;
+    let _new = start_program(&mesh, &web, "new").await;
+    mesh.signed(&web, "home db new").await.succeeds();
+
+    mesh.signed(&web, "delete Home default/db").await.succeeds();
+    wait_for_held(&web, HELD_TCP_LABEL, &["old"]).await;
+    for _ in 0..20 {
+        expect(&mut send_bytes(web.listener("db"), "hello\n").await, "new").await;
+    }
+}
+
+#[tokio::test]
 async fn move_ends_all_sessions_but_those_with_an_instance_name() {
     let mesh = TestMesh::new();
     let [web, _old, _new] = old_and_new(&mesh).await;
@@ -169,7 +242,7 @@ async fn declaration_ends_the_sessions_of_a_deregistered_instance() {
     let mut open = session(&web, "old").await;
 
     old.starling("deregister db").await.succeeds();
-    let _new = mesh.node("new").offers_protocol("db", Backend::echo("new").await.address, "tcp").start();
+    let _new = mesh.node("new").offers_data("db", Backend::echo("new").await.address, "tcp").start();
     eventually("only the new instance", || web.endpoints("db").iter().map(|endpoint| &endpoint.node).eq(["new"])).await;
     assert_echoes(&mut open).await;
 
@@ -208,8 +281,8 @@ async fn other_name_of_an_excluded_port_is_refused_until_it_has_its_own_home() {
     let mesh = TestMesh::new();
     let web = mesh.node("web-1").with_listener("reports").start();
     let address = Backend::echo("old").await.address;
-    let old = mesh.node("old").offers_protocol("db", address, "tcp").offers_protocol("reports", address, "tcp").start();
-    let _new = mesh.node("new").offers_protocol("db", Backend::echo("new").await.address, "tcp").start();
+    let old = mesh.node("old").offers_data("db", address, "tcp").offers_data("reports", address, "tcp").start();
+    let _new = mesh.node("new").offers_data("db", Backend::echo("new").await.address, "tcp").start();
     web.wait_for_endpoints("db", 2).await;
     let (_dialer, connection) = dial(&mesh.tls("peer-1", &["web"]), old.quic()).await;
     let connection = connection.unwrap();
@@ -226,9 +299,8 @@ async fn other_name_of_an_excluded_port_is_refused_until_it_has_its_own_home() {
 async fn old_host_learns_the_declaration_before_it_serves_its_own_callers() {
     let mesh = TestMesh::new();
     let web = start_caller(&mesh);
-    let old =
-        mesh.node("old").offers_protocol("db", Backend::echo("old").await.address, "tcp").with_listener("db").start();
-    let _new = mesh.node("new").offers_protocol("db", Backend::echo("new").await.address, "tcp").start();
+    let old = mesh.node("old").offers_data("db", Backend::echo("old").await.address, "tcp").with_listener("db").start();
+    let _new = mesh.node("new").offers_data("db", Backend::echo("new").await.address, "tcp").start();
     web.wait_for_endpoints("db", 2).await;
     old.wait_for_endpoints("db", 2).await;
 
@@ -244,8 +316,8 @@ async fn old_host_learns_the_declaration_before_it_serves_its_own_callers() {
 async fn detected_port_balances_requests_and_sends_other_connections_to_the_home() {
     let mesh = TestMesh::new();
     let web = start_caller(&mesh);
-    let old = start_container(&mesh, &web, "old", two_protocols("old").await.address, "detect").await;
-    let _new = start_container(&mesh, &web, "new", two_protocols("new").await.address, "detect").await;
+    let old = start_program(&mesh, &web, "old").await;
+    let _new = start_program(&mesh, &web, "new").await;
     wait_for_held(&web, HELD_TCP_LABEL, &["new"]).await;
     let has_warning = async || web.starling("check").await.stdout.contains("db lives on old (first seen); new is held");
 
@@ -267,8 +339,9 @@ async fn detected_port_balances_requests_and_sends_other_connections_to_the_home
 async fn home_that_declares_tcp_keeps_its_requests_from_a_newcomer_that_detects_them() {
     let mesh = TestMesh::new();
     let web = start_caller(&mesh);
-    let _old = start_container(&mesh, &web, "old", two_protocols("old").await.address, "tcp").await;
-    let new = start_container(&mesh, &web, "new", two_protocols("new").await.address, "detect").await;
+    let old = mesh.node("old").offers_data("db", two_protocols("old").await.address, "tcp").start();
+    let _old = wait_for_home(&web, "old", old).await;
+    let new = start_program(&mesh, &web, "new").await;
 
     // Until its node has decided, any newcomer with storage is fully held.
     let has_decided = |endpoint: &Endpoint| endpoint.spiffe.node() == "new" && endpoint.home.knows_members;
@@ -287,8 +360,8 @@ async fn home_that_declares_tcp_keeps_its_requests_from_a_newcomer_that_detects_
 async fn new_connection_waits_for_the_restart_of_the_home_although_another_instance_takes_requests() {
     let mesh = TestMesh::new();
     let web = start_caller(&mesh);
-    let old = start_container(&mesh, &web, "old", two_protocols("old").await.address, "detect").await;
-    let _new = start_container(&mesh, &web, "new", two_protocols("new").await.address, "detect").await;
+    let old = start_program(&mesh, &web, "old").await;
+    let _new = start_program(&mesh, &web, "new").await;
     wait_for_held(&web, HELD_TCP_LABEL, &["new"]).await;
 
     let parked = old.park().await;

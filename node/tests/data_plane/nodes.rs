@@ -236,8 +236,14 @@ impl NodeBuilder<'_> {
         self.may_run(service).with(&config)
     }
 
-    /// Adds a service with this protocol.
+    /// Adds a service with this protocol, whose instances all serve.
     pub(crate) fn offers_protocol(self, service: &'static str, address: SocketAddr, protocol: &str) -> Self {
+        let replicated = if matches!(protocol, "tcp" | "detect") { "replicated = true\n" } else { "" };
+        self.offers_data(service, address, protocol).with(replicated)
+    }
+
+    /// Adds a service with this protocol, which may get a home.
+    pub(crate) fn offers_data(self, service: &'static str, address: SocketAddr, protocol: &str) -> Self {
         self.offers(service, address).with(&format!("protocol = {protocol:?}\n"))
     }
 

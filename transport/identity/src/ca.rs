@@ -73,7 +73,7 @@ pub mod name {
     pub const ENROLLER_CERTIFICATE: &str = "enroller.crt";
 }
 
-const HINT: &str = "`starling ca init --dir DIR` makes an authority";
+const HINT: &str = "`starling ca init --dir DIR` makes an authority; with `--recover`, it replaces a lost one";
 
 /// Validity of a root. Roots are rotated by hand with overlapping bundles.
 const ROOT_LIFE: Duration = Duration::from_hours(10 * 365 * 24);

@@ -8,17 +8,18 @@ use crate::{CONTAINER_LABEL, ClusterId, Endpoint, POD_SUFFIX, Place, ServiceName
 pub const DATA_LABEL: &str = "starling.mesh/data";
 /// The [`DATA_LABEL`] of a pod whose cluster is unknown.
 pub const DATA_OF_PODS: &str = "pods";
-const OF_HOSTS: &str = "hosts";
 const OF_CONTAINERS: &str = "containers/";
+/// 0.5.0 takes a text with another prefix than that of containers for pods, so programs have a suffix.
+const OF_PROGRAMS: &str = "/programs";
 
-/// The instances that share their calls even without the mesh, or because an operator has pooled them on purpose.
+/// The instances that share their calls even without the mesh, or that run side by side on one host.
 ///
 /// Nodes store and exchange these texts, so they must not change:
 ///
 /// | text | instances |
 /// | --- | --- |
-/// | `hosts` | all configured and registered ones |
 /// | `containers/NODE` | the containers of one host |
+/// | `containers/NODE/programs` | the configured and registered instances of one host |
 /// | `pods`, `pods-CLUSTER` | the pods of the Kubernetes Service that has the service's name |
 /// | `CLUSTER-NAME.NAMESPACE` | the pods of another Kubernetes Service, with `also-serves` |
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,13 +32,13 @@ impl DataSet {
             return label(DATA_LABEL).map_or_else(|| Self::of_own_service(cluster), |text| Self(text.to_owned()));
         }
 
-        if label(CONTAINER_LABEL).is_some() { Self::of_containers(node) } else { Self::of_hosts() }
+        if label(CONTAINER_LABEL).is_some() { Self::of_containers(node) } else { Self::of_programs(node) }
     }
 
-    /// The data of all configured and registered instances.
+    /// The data of the configured and registered instances of a host.
     #[must_use]
-    pub fn of_hosts() -> Self {
-        Self(OF_HOSTS.to_owned())
+    pub fn of_programs(node: &str) -> Self {
+        Self(format!("{OF_CONTAINERS}{node}{OF_PROGRAMS}"))
     }
 
     fn of_containers(node: &str) -> Self {
@@ -64,7 +65,7 @@ impl DataSet {
     /// The place of an instance of `service` on `node` that has this data.
     #[must_use]
     pub fn place(&self, service: &ServiceName, node: &str) -> Place {
-        if self.is_of_hosts() || self.0.starts_with(OF_CONTAINERS) {
+        if !self.is_of_pods() {
             return Place::Host(node.to_owned());
         }
 
@@ -84,14 +85,14 @@ impl DataSet {
     /// Whether these are configured or registered instances, which only an operator removes. Containers and pods also
     /// leave the catalog when they stop.
     #[must_use]
-    pub fn is_of_hosts(&self) -> bool {
-        self.0 == OF_HOSTS
+    pub fn is_of_programs(&self) -> bool {
+        self.0.strip_prefix(OF_CONTAINERS).is_some_and(|rest| rest.ends_with(OF_PROGRAMS))
     }
 
     /// Whether these are the pods of a Kubernetes Service.
     #[must_use]
     pub fn is_of_pods(&self) -> bool {
-        !self.is_of_hosts() && !self.0.starts_with(OF_CONTAINERS)
+        !self.0.starts_with(OF_CONTAINERS)
     }
 
     /// Whether both may be the same data. Pods of an unknown cluster match the same Service in every cluster.
@@ -152,13 +153,18 @@ mod tests {
         assert!(sidecar.matches(&data("default/db@1")) && data("default/db@1").matches(&sidecar));
         assert!(data("shop/db-rw").matches(&data("shop/db-rw@1")));
         assert!(!data("default/db@1").matches(&data("default/db@2")));
-        for other in [data("shop/db-rw@1"), data("pods-host"), DataSet::of_hosts()] {
+        for other in [data("shop/db-rw@1"), data("pods-host"), DataSet::of_programs("a")] {
             assert!(!sidecar.matches(&other), "{other:?}");
         }
     }
 
     #[test]
     fn host_cannot_claim_the_data_of_pods() {
-        assert!(DataSet::of("vm", None, |key| (key == DATA_LABEL).then_some("pods")).is_of_hosts());
+        assert!(DataSet::of("vm", None, |key| (key == DATA_LABEL).then_some("pods")).is_of_programs());
+    }
+
+    #[test]
+    fn containers_of_a_host_named_programs_are_no_programs() {
+        assert!(!data("programs").is_of_programs());
     }
 }

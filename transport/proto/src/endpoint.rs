@@ -179,6 +179,8 @@ pub struct Endpoint {
     pub route: Arc<RouteSettings>,
     /// The instance's part in a first-seen home.
     pub home: v1::HomeRecord,
+    /// Unix time in milliseconds at which an instance with a version was deployed; 0 if that is unknown.
+    pub deployed_ms: u64,
     /// The other endpoints of the instance, if this is its default port.
     pub further_ports: Arc<[Self]>,
 }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Endpoint, LINK_LABEL, Protocol, ServiceName};
+use crate::{CONTAINER_LABEL, Endpoint, LINK_LABEL, POD_SUFFIX, Protocol, ServiceName};
 
 /// The endpoint label of an instance that is declared to have the same data as the other instances. Also an annotation.
 pub const REPLICATED_LABEL: &str = "starling.mesh/replicated";
@@ -17,6 +17,9 @@ pub const REPLICATED_LABEL: &str = "starling.mesh/replicated";
 pub const HELD_LABEL: &str = "starling.mesh/held";
 /// The endpoint label of a held instance that still gets the HTTP requests of its service.
 pub const HELD_TCP_LABEL: &str = "starling.mesh/held-tcp";
+/// The endpoint label of a container that is held only because it may use a held copy on its host. The value is the service
+/// of that copy.
+pub const HELD_WITH_LABEL: &str = "starling.mesh/held-with";
 /// The endpoint label that identifies the volumes of a container on its host.
 pub const VOLUMES_LABEL: &str = "starling.mesh/volumes";
 
@@ -192,7 +195,7 @@ impl Protocol {
 }
 
 impl Endpoint {
-    /// Whether a first-seen home applies to the instance.
+    /// Whether the instance has a port for connections that are not HTTP, and is no import.
     #[must_use]
     pub fn may_be_database(&self) -> bool {
         // All gateways of a link lead to the same instances.
@@ -205,10 +208,23 @@ impl Endpoint {
         self.is_held() || self.labels.contains_key(HELD_TCP_LABEL)
     }
 
-    /// Whether the instance has data that outlives its program.
+    /// Whether the instance is held because it is outside the home of its own service.
+    #[must_use]
+    pub fn is_outside_home(&self) -> bool {
+        self.is_held_for_tcp() && !self.labels.contains_key(HELD_WITH_LABEL)
+    }
+
+    /// Whether the instance may have data that outlives its program.
     #[must_use]
     pub fn has_storage(&self) -> bool {
-        self.home.has_storage
+        crate::until_protocol!(6, "return the flag: only 0.5.0 sets it for programs that have only HTTP ports");
+        self.has_volume() || (self.home.has_storage && self.may_be_database())
+    }
+
+    /// Whether the instance is a container with a volume, or a pod with a claim.
+    #[must_use]
+    pub fn has_volume(&self) -> bool {
+        self.home.has_storage && (self.labels.contains_key(CONTAINER_LABEL) || self.spiffe.node().ends_with(POD_SUFFIX))
     }
 
     /// Whether the instance gets the TCP connections of a service that has data, so that a newcomer must not share them.
@@ -239,7 +255,7 @@ impl Endpoint {
     /// This endpoint and its further ports, as their node announces them while they are held.
     #[must_use]
     pub fn to_held(&self) -> Self {
-        let labels = self.labels.iter().filter(|(key, _)| ![HELD_LABEL, HELD_TCP_LABEL].contains(key));
+        let labels = self.labels.iter().filter(|(key, _)| ![HELD_LABEL, HELD_TCP_LABEL, HELD_WITH_LABEL].contains(key));
         Self {
             labels: labels.chain([(HELD_LABEL, "true")]).collect(),
             status: self.status.with_health(false).with_strict(true),

@@ -67,7 +67,8 @@ pub use error_code::ErrorCode;
 pub use finding::{Finding, Severity};
 pub use header_list::{HeaderList, Known};
 pub use home::{
-    ClusterId, HELD_LABEL, HELD_TCP_LABEL, Hold, Home, Homes, Place, PlaceError, REPLICATED_LABEL, VOLUMES_LABEL,
+    ClusterId, HELD_LABEL, HELD_TCP_LABEL, HELD_WITH_LABEL, Hold, Home, Homes, Place, PlaceError, REPLICATED_LABEL,
+    VOLUMES_LABEL,
 };
 pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
 pub use label_set::LabelSet;

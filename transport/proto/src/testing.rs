@@ -37,6 +37,7 @@ pub fn endpoint(service: &str, n: u8) -> Endpoint {
         tier: 0,
         route: Arc::default(),
         home: crate::mesh::v1::HomeRecord::default(),
+        deployed_ms: 0,
         further_ports: Arc::default(),
     }
 }

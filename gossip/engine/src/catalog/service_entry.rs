@@ -39,6 +39,7 @@ pub struct ServiceEntry {
     further_ports: Vec<PortEntry>,
     pod: Option<Box<PodInfo>>,
     home: v1::HomeRecord,
+    deployed_ms: u64,
 }
 
 /// A port of an instance.
@@ -101,6 +102,7 @@ impl ServiceEntry {
         Ok(Some(Self {
             pod: record.pod.map(|pod| PodInfo::from_record(&pod, &service).into()),
             home: record.home.unwrap_or_default(),
+            deployed_ms: record.deployed_ms,
             service,
             instance,
             name,
@@ -135,6 +137,7 @@ impl ServiceEntry {
             tier: self.tier,
             route: Arc::clone(&port.route),
             home: self.home,
+            deployed_ms: self.deployed_ms,
             further_ports: Arc::default(),
         };
 

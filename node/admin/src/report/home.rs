@@ -1,5 +1,7 @@
 //! Where a service lives, and which of its instances are held.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use starling_history::states;
 use starling_proto::{Finding, Place, ServiceName, Severity, short_list};
@@ -31,7 +33,7 @@ pub struct HomeReport {
     pub places: Vec<Place>,
     /// No instance in the home runs.
     pub down: bool,
-    /// The service is known to get TCP connections that are not HTTP. Otherwise a first-seen home has no effect.
+    /// The service is known to get TCP connections that are not HTTP.
     pub tcp: bool,
     /// Its containers or pods have storage, and neither a declaration, a label nor a strict check says which of them serve.
     pub undeclared_storage: bool,
@@ -54,12 +56,19 @@ pub struct HeldReport {
     pub local_callers: bool,
     /// The other services that are held because they lead to the same port.
     pub other_names: Vec<ServiceName>,
+    /// It gets no HTTP requests either.
+    #[serde(default)]
+    pub all_protocols: bool,
+    /// The services whose containers on its host are held, because they may use this copy.
+    #[serde(default)]
+    pub held_with: Vec<ServiceName>,
 }
 
 impl HomeReport {
     /// Whether the report explains the state of this service.
     pub fn concerns(&self, service: &ServiceName) -> bool {
-        self.service == *service || self.held.iter().any(|held| held.other_names.contains(service))
+        self.service == *service
+            || self.held.iter().any(|held| held.other_names.contains(service) || held.held_with.contains(service))
     }
 
     /// The places of the held instances, each once.
@@ -72,15 +81,17 @@ impl HomeReport {
 
     /// The description of the hold, which all reports print. `None` if no instance is held.
     ///
-    /// It is an error if calls fail, and only a note if the hold has no effect. The hint has one command on each line.
+    /// It is an error if the hold withholds calls that nobody has declared, and only a note if it has no effect. The hint has one command on each line.
     pub fn hold(&self) -> Option<Finding> {
         let first = self.held.first()?;
         let is_declared = self.source == HomeSource::Declared;
         let has_local_callers = self.held.iter().any(|held| held.local_callers);
 
-        let severity = if !is_declared && !self.tcp {
+        let held_with: BTreeSet<_> = self.held.iter().flat_map(|held| &held.held_with).collect();
+
+        let severity = if !is_declared && !self.tcp && !self.held.iter().any(|held| held.all_protocols) {
             Severity::Note
-        } else if self.down || (is_declared && has_local_callers) {
+        } else if !is_declared || self.down || has_local_callers || !held_with.is_empty() {
             Severity::Error
         } else {
             Severity::Warning
@@ -93,6 +104,9 @@ impl HomeReport {
             message.push_str(", and calls to its address or Compose name are refused");
         } else if has_local_callers {
             message.push_str(", but calls to its address or Compose name still reach it");
+        }
+        if !held_with.is_empty() {
+            message = format!("{message}; the containers of {} beside it get no mesh calls", names(held_with));
         }
         Some(Finding::new(severity, message).with_hint(self.commands(first)))
     }
@@ -127,9 +141,8 @@ impl HomeReport {
         let is_declared = self.source == HomeSource::Declared;
 
         let removal = match (&held.container, place) {
-            // Under a first-seen home, a stopped container keeps its Compose name.
-            (Some(container), _) if !is_declared => format!("docker stop {container} && docker rm {container}"),
-            (Some(container), _) => format!("docker stop {container}"),
+            // The engine may restart a container that is only stopped.
+            (Some(container), _) => format!("docker stop {container} && docker rm {container}"),
             (None, Place::Host(_)) => format!("starling deregister {service}, or remove its [[service]]"),
             (None, Place::Pods { service: own, .. }) if own == service => {
                 format!("kubectl -n {} delete service {}, and stop its pods", own.namespace(), own.name())
@@ -140,13 +153,23 @@ impl HomeReport {
         };
         let is_unwanted = if is_declared { "is not needed" } else { "was a mistake" };
 
-        let commands = [
+        let mut commands = vec![
             (format!("if {place} has the data:"), format!("starling home {service} {place} --dir CA")),
             ("if any instance may serve:".to_owned(), format!("starling home {service} --anywhere --dir CA")),
             (format!("if {place} {is_unwanted}:"), removal),
         ];
+        if !is_declared {
+            let label = match (&held.container, place) {
+                (Some(_), _) => "add the label starling.replicated=true",
+                (None, Place::Host(_)) => "write replicated = true, or register it with --replicated",
+                (None, Place::Pods { .. }) => "add the annotation starling.mesh/replicated=true",
+            };
+            commands.insert(2, (format!("if {place} has the same data:"), label.to_owned()));
+        }
+
         let width = commands.iter().map(|(condition, _)| condition.len()).max().unwrap_or_default();
-        commands.map(|(condition, command)| format!("{condition:width$}  {command}")).join("\n")
+        let lines = commands.iter().map(|(condition, command)| format!("{condition:width$}  {command}"));
+        lines.collect::<Vec<_>>().join("\n")
     }
 
     /// The warning that instances with different data may share the calls. `None` if none do.
@@ -183,6 +206,8 @@ mod tests {
             container: Some("shop-db-1".to_owned()),
             local_callers: false,
             other_names: Vec::new(),
+            all_protocols: false,
+            held_with: Vec::new(),
         };
         HomeReport {
             service: "db.shop".parse().unwrap(),
@@ -205,15 +230,16 @@ mod tests {
             hold.hint,
             "if b has the data:          starling home db.shop b --dir CA\n\
              if any instance may serve:  starling home db.shop --anywhere --dir CA\n\
+             if b has the same data:     add the label starling.replicated=true\n\
              if b was a mistake:         docker stop shop-db-1 && docker rm shop-db-1"
         );
     }
 
     #[test]
-    fn hold_is_an_error_only_if_calls_fail() {
+    fn hold_is_an_error_if_it_is_undeclared_or_calls_fail() {
         for (source, down, tcp, local_callers, expected) in [
-            (HomeSource::FirstSeen, false, true, false, Severity::Warning),
-            (HomeSource::FirstSeen, false, true, true, Severity::Warning),
+            (HomeSource::FirstSeen, false, true, false, Severity::Error),
+            (HomeSource::FirstSeen, false, true, true, Severity::Error),
             (HomeSource::FirstSeen, true, true, false, Severity::Error),
             (HomeSource::FirstSeen, true, false, false, Severity::Note),
             (HomeSource::Declared, false, false, false, Severity::Warning),

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use starling_proto::{InstanceName, Place, Protocol, ServiceName};
+use starling_proto::version::Deployment;
+use starling_proto::{InstanceName, Place, Protocol, ServiceName, VERSION_LABEL};
 
 use super::state::EndpointState;
 
@@ -164,6 +165,9 @@ pub struct EndpointReport {
     pub standby: bool,
     /// The place of its instance.
     pub place: Place,
+    /// Unix time in milliseconds at which an instance with a version was deployed; 0 if that is unknown.
+    #[serde(default)]
+    pub deployed_ms: u64,
     /// Always true. Without it, commands of 0.5.0 refuse to declare a home.
     #[serde(default)]
     pub knows_homes: bool,
@@ -189,6 +193,11 @@ impl EndpointReport {
         } else {
             self.state.as_str()
         }
+    }
+
+    /// Its version, and when that was deployed.
+    pub fn deployment(&self) -> Deployment<'_> {
+        Deployment { label: self.labels.get(VERSION_LABEL).map(String::as_str), time_ms: self.deployed_ms }
     }
 
     /// Whether it is outside the home of its service, and gets no calls to that service. `state` is then `unhealthy`.

@@ -99,10 +99,12 @@ mod tests {
             container: None,
             local_callers: false,
             other_names: Vec::new(),
+            all_protocols: true,
+            held_with: Vec::new(),
         };
         let warning = HomeReport {
             service: "db".parse().unwrap(),
-            source: HomeSource::FirstSeen,
+            source: HomeSource::Declared,
             places: vec!["a".parse().unwrap()],
             down: false,
             tcp: true,

@@ -57,17 +57,22 @@ pub(super) fn demoted_versions(discovery: &Discovery) -> Vec<CheckReport> {
     for (parent, routes) in table.services() {
         let Some(cluster) = clusters.cluster(parent) else { continue };
         let in_service = cluster.entries().iter().map(Entry::endpoint).filter(|endpoint| is_in_service(endpoint));
-        let labels: BTreeSet<_> = in_service.filter_map(|endpoint| endpoint.labels.get(VERSION_LABEL)).collect();
+        let deployments: Vec<_> = in_service.map(|endpoint| endpoint.deployment()).collect();
         let has_several_splits = routes.rules().filter(|(.., rule)| rule.backends.len() > 1).count() > 1;
 
         let report = |(route, index, rule): (&Route, usize, &Rule)| {
             let serving = rule.serving(Some(cluster), &clusters, now)?;
-            let mut command = return_command(parent, rule, &labels)?;
+            let labels = |is_demoted| -> BTreeSet<_> {
+                let matching = deployments.iter().filter(|deployment| rule.demotes(parent, **deployment) == is_demoted);
+                matching.filter_map(|deployment| deployment.label).collect()
+            };
+            let demoted = labels(true);
+            let mut command = return_command(parent, rule, &demoted, &labels(false))?;
             if has_several_splits {
                 command = format!("{command} --rule {}/{}", route.name.name, index + 1);
             }
 
-            let demoted = joined(labels.iter().filter(|label| rule.demotes(parent, Some(label))));
+            let demoted = joined(demoted);
             let (state, advice) = match serving {
                 Serving::Demoted(_) => ("but serves because no other version is ready", "if you have returned to it"),
                 Serving::All(_) | Serving::Preferred(_) => (
@@ -83,15 +88,19 @@ pub(super) fn demoted_versions(discovery: &Discovery) -> Vec<CheckReport> {
     reports
 }
 
-/// The command that gives all requests to a demoted version. `labels` has the versions that are in service.
-fn return_command(parent: &ServiceName, rule: &Rule, labels: &BTreeSet<&str>) -> Option<String> {
-    let (demoted, preferred): (Vec<&str>, Vec<&str>) =
-        labels.iter().partition(|label| rule.demotes(parent, Some(label)));
-    let mut weights = vec![format!("{}=100%", shell_word(demoted.first()?))];
+/// The command that gives all requests to a demoted version. The sets have the versions that are in service.
+fn return_command(
+    parent: &ServiceName,
+    rule: &Rule,
+    demoted: &BTreeSet<&str>,
+    preferred: &BTreeSet<&str>,
+) -> Option<String> {
+    let returning = demoted.first()?;
+    let mut weights = vec![format!("{}=100%", shell_word(returning))];
 
     // `split` refuses to drop a serving version that it does not name.
-    let serving = if preferred.is_empty() { &demoted[1..] } else { &preferred[..] };
-    let dropped = serving.iter().filter(|label| !rule.is_winner(parent, label));
+    let serving = if preferred.is_empty() { demoted } else { preferred };
+    let dropped = serving.iter().filter(|label| *label != returning && !rule.is_winner(parent, label));
     weights.extend(dropped.map(|label| format!("{}=0%", shell_word(label))));
 
     Some(format!("starling split {parent} {} --finish", weights.join(" ")))

@@ -2,7 +2,7 @@
 //!
 //! A Compose name is the name of a Compose service, such as `api`, by which the containers of a project call each other. A
 //! split is a route that divides requests among versions. A container is superseded if a split gives its version the weight
-//! 0, or gives weight to another version that has instances. A finished split supersedes only the versions that it
+//! 0, or gives weight to another version that has instances. A finished split supersedes only the containers that it
 //! demotes. No split supersedes a container that a declared home excludes, because the other instances have other data.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +11,7 @@ use std::time::Instant;
 
 use starling_containers::{Container, Inventory, Project, as_label};
 use starling_host::dns::AliasTarget;
+use starling_proto::version::Deployment;
 use starling_proto::{Endpoint, MeshName, ServiceName};
 use starling_proxy::{Discovery, Sibling};
 
@@ -106,7 +107,10 @@ impl Releases {
             }
 
             let version = container.label("version").map(str::to_owned);
-            Some((workload.name(), Arc::new(Sibling { version, own_names, is_gone })))
+            Some((
+                workload.name(),
+                Arc::new(Sibling { version, created_ms: created_ms(container), own_names, is_gone }),
+            ))
         };
 
         // An old address leads to the successor if that has the same instance name.
@@ -166,7 +170,12 @@ fn is_superseded(container: &Container, discovery: &Discovery, exclusions: &Excl
 
     let clusters = discovery.clusters.load();
     let Some(cluster) = clusters.cluster(&service) else { return false };
-    routes.rules().any(|(_, _, rule)| rule.supersedes(container.label("version"), cluster, Instant::now()))
+    let deployment = Deployment { label: container.label("version"), time_ms: created_ms(container) };
+    routes.rules().any(|(_, _, rule)| rule.supersedes(deployment, cluster, Instant::now()))
+}
+
+pub(super) fn created_ms(container: &Container) -> u64 {
+    container.created.as_millisecond().try_into().unwrap_or(0)
 }
 
 impl Departed {

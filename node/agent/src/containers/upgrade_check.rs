@@ -9,6 +9,7 @@ use starling_proxy::container_reach::{ContainerNetworks, NETWORKS_LABEL, Separat
 
 use super::labels::{Labels, Reach};
 use super::workload::networks;
+use crate::registry::neighbors::{Neighbor, Neighborhood};
 
 starling_proto::until_protocol!(6, "delete this file, and `ContainerNetworks::from_label`");
 
@@ -93,6 +94,55 @@ impl Participant {
 
     fn is_sibling_of(&self, instance: &Self) -> bool {
         self.is_local && instance.is_local && self.shares_network_with(instance)
+    }
+}
+
+/// The containers of this host, as the rule for homes sees them.
+#[derive(Debug)]
+pub struct ContainerHomes(Vec<Offer>);
+
+#[derive(Debug)]
+struct Offer {
+    service: ServiceName,
+    position: Neighborhood,
+    is_public: bool,
+    has_volume: bool,
+}
+
+impl ContainerHomes {
+    /// The labelled containers of this host that have ports.
+    #[must_use]
+    pub fn new(containers: &[Container]) -> Self {
+        let offer = |container| {
+            let Labels { service, public, ports, .. } = Labels::of(container).ok()??;
+            // The stored flag of 0.5.0 leaves out anonymous volumes.
+            let has_volume = container.has_storage() || !container.volumes.is_empty();
+            let position = Neighborhood::of(container);
+            (!ports.is_empty()).then_some(Offer { service, position, is_public: public.is_some(), has_volume })
+        };
+        Self(containers.iter().filter_map(offer).collect())
+    }
+
+    /// Whether a container of the service has a volume.
+    #[must_use]
+    pub fn has_volume(&self, service: &ServiceName) -> bool {
+        self.0.iter().any(|offer| offer.service == *service && offer.has_volume)
+    }
+
+    /// The services whose containers would be held with those of `copy`. `with_connections` get TCP connections.
+    #[must_use]
+    pub fn callers_of(&self, copy: &ServiceName, with_connections: &BTreeSet<ServiceName>) -> BTreeSet<&ServiceName> {
+        let neighbors = self.0.iter().map(|Offer { service, position, is_public, has_volume }| Neighbor {
+            service,
+            position,
+            is_public: *is_public,
+            has_storage: *has_volume,
+            has_connections: with_connections.contains(service),
+        });
+
+        let copies = neighbors.clone().filter(|neighbor| neighbor.service == copy);
+        let callers = neighbors.filter(|neighbor| copies.clone().any(|copy| neighbor.may_use(&copy)));
+        callers.map(|caller| caller.service).collect()
     }
 }
 

@@ -17,6 +17,8 @@ use starling_proxy::inbound::Readiness;
 use starling_proxy::{ClusterPort, Upstream};
 
 use super::labels::{Labels, PortMapping, Reach};
+use super::releases::created_ms;
+use crate::registry::neighbors::Neighborhood;
 use crate::registry::{Instance, InstancePort};
 
 /// A container that belongs in the mesh.
@@ -179,7 +181,7 @@ fn instance(
     Ok(Some(Instance {
         labels: endpoint_labels(container, labels, default.protocol),
         readiness: match container.lifecycle {
-            Lifecycle::NotReady if !container.is_unchecked => Readiness::NotReady,
+            Lifecycle::NotReady if !container.is_unchecked => Readiness::Failing,
             Lifecycle::Ready | Lifecycle::NotReady => Readiness::Ready,
             Lifecycle::Stopping => Readiness::Terminating,
         },
@@ -187,6 +189,8 @@ fn instance(
         // but in tier 1, which callers of all releases use only after tier 0.
         tier: container.is_unchecked.into(),
         has_storage: container.has_storage(),
+        created_ms: Some(created_ms(container)),
+        neighborhood: Some(Neighborhood::of(container)),
         further_ports: further.iter().map(port).collect(),
         ..Instance::new(labels.service.clone(), name, default_port)
     }))

@@ -59,7 +59,7 @@ impl Recorder {
             check_failure,
             name: id.instance.to_string(),
             port: id.port,
-            is_unready: endpoint.readiness == Readiness::NotReady,
+            is_unready: is_unready(endpoint),
             traffic: endpoint.traffic.get().map(|traffic| Box::new(traffic.report(query))),
             is_strict: endpoint.is_strict(),
             is_external: !endpoint.application.is_local(),
@@ -141,7 +141,7 @@ impl EndpointWatcher {
         let mut offered = BTreeSet::new();
         for endpoint in endpoints {
             let key = recorder.key(endpoint);
-            if endpoint.readiness == Readiness::NotReady && key.1.port.is_empty() && self.unready.insert(key.clone()) {
+            if is_unready(endpoint) && key.1.port.is_empty() && self.unready.insert(key.clone()) {
                 recorder.add_local_event(EventKind::Unhealthy, endpoint, "is not ready");
             } else if endpoint.readiness == Readiness::Ready && self.unready.remove(&key) {
                 recorder.add_local_event(EventKind::Healthy, endpoint, "is ready");
@@ -152,4 +152,8 @@ impl EndpointWatcher {
         self.unready.retain(|key| offered.contains(key));
         recorder.check_failures.lock().retain(|key, _| offered.contains(key));
     }
+}
+
+const fn is_unready(endpoint: &LocalEndpoint) -> bool {
+    matches!(endpoint.readiness, Readiness::NotReady | Readiness::Failing)
 }

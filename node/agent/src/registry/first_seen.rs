@@ -1,4 +1,4 @@
-//! The first-seen home of one service: the data sets that get its TCP connections while no document declares a home
+//! The first-seen home of one service: the data sets that get its calls while no document declares a home
 //! (decision 97).
 //!
 //! Each instance announces the *epoch* of the home that its node knows, and whether it is a member. A higher epoch replaces
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_proto::mesh::v1;
-use starling_proto::{DataSet, Endpoint, Hold, Home, Place, Protocol, ServiceName};
+use starling_proto::{DataSet, Endpoint, Hold, Home, NodeId, Place, Protocol, ServiceName};
 
 /// Beyond this number, the members that do not run are forgotten. Only replicas on hosts with ever new names reach it.
 const MAX_MEMBERS: usize = 5_000;
@@ -31,6 +31,11 @@ impl Epoch {
     pub(super) fn of(endpoint: &Endpoint) -> Self {
         let record = endpoint.home;
         Self { generation: record.generation, since_ms: record.since_ms }
+    }
+
+    /// Whether no home has replaced or ended the one of `earlier`.
+    pub(super) const fn continues(self, earlier: Self) -> bool {
+        self.generation == earlier.generation
     }
 
     /// Whether both have the same members. The instances that served before an upgrade from 0.4.0 or earlier are members of
@@ -75,15 +80,20 @@ pub(super) struct FirstSeen {
 #[allow(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Member {
     /// The node on which the data was seen last. Empty for pods, which move too often.
-    node: String,
-    has_storage: bool,
+    pub(super) node: String,
+    /// The key of that node. An ephemeral host that is replaced keeps its name, but not its key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node_id: Option<String>,
+    pub(super) has_storage: bool,
     /// Its default port has the protocol `tcp`.
     is_tcp: bool,
-    /// The node knows that it is a member, so it reports the removal of its last configured instance. Stored data has
-    /// false if the node ran 0.4.0 or earlier when it was seen last.
+    /// An instance has announced itself as this member, so its node reports a removal. False for a member that stems from a
+    /// declaration, or from stored data of 0.4.0.
     #[serde(rename = "knows_homes")]
-    reports_removal: bool,
-    /// That instance was removed while one with storage was held, so the home stays.
+    is_announced: bool,
+    /// The last configured or registered instance of its node was removed.
+    is_removed: bool,
+    /// All such instances were removed while one with storage was held, so the home stays.
     is_kept: bool,
 }
 
@@ -95,18 +105,21 @@ pub(super) struct Local {
     pub(super) has_storage: bool,
     /// The protocol of its default port.
     pub(super) protocol: Protocol,
-    /// It is replicated, has a strict health check, or is configured or registered. So it is never held.
+    /// It has a `tcp` or `detect` port.
+    pub(super) may_be_database: bool,
+    /// It is replicated, has a strict health check, or is an egress. So it is never held.
     pub(super) is_exempt: bool,
     /// It has served until now.
     pub(super) was_serving: bool,
-    /// It served before the upgrade from 0.4.0 or earlier that this start completes.
+    /// It served before the upgrade that this start completes.
     pub(super) is_inherited: bool,
 }
 
-/// The instances of one service that a first-seen home applies to.
+/// The instances of one service, without imports.
 #[derive(Clone, Copy)]
 pub(super) struct Offers<'o> {
     pub(super) node: &'o str,
+    pub(super) node_id: NodeId,
     pub(super) local: &'o [Local],
     /// Those of other nodes, including the ones that are away because their agents restart.
     pub(super) others: &'o [&'o Endpoint],
@@ -114,12 +127,12 @@ pub(super) struct Offers<'o> {
 
 impl Offers<'_> {
     fn serving_elsewhere(&self) -> impl Iterator<Item = &Endpoint> {
-        self.others.iter().copied().filter(|endpoint| !endpoint.is_held_for_tcp())
+        self.others.iter().copied().filter(|endpoint| !endpoint.is_outside_home())
     }
 
-    fn has_configured(&self) -> bool {
-        self.local.iter().any(|local| local.data.is_of_hosts())
-            || self.others.iter().any(|endpoint| endpoint.data_set().is_of_hosts())
+    fn has_instance_in(&self, home: &FirstSeen) -> bool {
+        self.local.iter().any(|local| home.contains(&local.data))
+            || self.others.iter().any(|endpoint| home.contains(&endpoint.data_set()))
     }
 }
 
@@ -142,12 +155,25 @@ impl FirstSeen {
         self.held.iter().any(|held| held.matches(data))
     }
 
-    /// The hold of an instance outside the home whose default port has this protocol.
+    /// The hold of an instance outside the home.
+    pub(super) fn hold(&self, local: &Local) -> Hold {
+        let is_volume =
+            |(data, member): (&DataSet, &Member)| member.has_storage && member.is_announced && !data.is_of_programs();
+        if (local.has_storage && !local.data.is_of_programs()) || self.members.iter().any(is_volume) {
+            return Hold::Service;
+        }
+
+        if !local.may_be_database {
+            return Hold::None;
+        }
+        if self.takes_requests(local.protocol) { Hold::Connections } else { Hold::Service }
+    }
+
+    /// Whether a default port with this protocol is meant for HTTP.
     ///
     /// A member that declares `tcp` may be a store that speaks HTTP, so a newcomer's `detect` does not open it to requests.
-    pub(super) fn hold(&self, protocol: Protocol) -> Hold {
-        let takes_requests = protocol.may_be_http() && !self.members.values().any(|member| member.is_tcp);
-        if takes_requests { Hold::Connections } else { Hold::Service }
+    pub(super) fn takes_requests(&self, protocol: Protocol) -> bool {
+        protocol.may_be_http() && !self.members.values().any(|member| member.is_tcp)
     }
 
     /// The places of the members.
@@ -180,8 +206,10 @@ impl FirstSeen {
             // The stored data of 0.4.0 may differ between nodes, and may list a held instance as a member.
             let is_disputed = self.epoch.since_ms == ALWAYS && self.has_held(&data);
             if !is_disputed {
-                let is_kept = member.is_kept;
-                self.members.entry(data).or_insert(member).is_kept |= is_kept;
+                let Member { is_removed, is_kept, .. } = member;
+                let known = self.members.entry(data).or_insert(member);
+                known.is_removed |= is_removed;
+                known.is_kept |= is_kept;
             }
         }
     }
@@ -228,12 +256,12 @@ impl FirstSeen {
         for endpoint in offers.others {
             let record = endpoint.home;
 
-            if !self.exists() && !record.has_storage {
+            if !self.exists() && !endpoint.has_storage() {
                 // Stored data of 0.4.0 also lists instances that need no home.
                 self.members.remove(&endpoint.data_set());
             } else if self.epoch.since_ms == ALWAYS
                 && self.is_known_at(endpoint)
-                && endpoint.is_held_for_tcp()
+                && endpoint.is_outside_home()
                 && !record.is_member
             {
                 // The member may stem from the stored data of a 0.4.0 node that did not recognize this hold.
@@ -260,7 +288,11 @@ impl FirstSeen {
         if let Home::Places(places) = home {
             for place in places {
                 let node = if let Place::Host(node) = place { node.as_str() } else { "" };
-                self.add(DataSet::in_place(place, service), node, Member { has_storage: true, ..Member::default() });
+                let member = Member { has_storage: true, ..Member::default() };
+                if !node.is_empty() {
+                    self.add(DataSet::of_programs(node), node, member.clone());
+                }
+                self.add(DataSet::in_place(place, service), node, member);
             }
         }
 
@@ -271,22 +303,32 @@ impl FirstSeen {
 
     /// Updates the members that run on this node, and adds those that have served before its upgrade.
     pub(super) fn add_own(&mut self, offers: Offers<'_>) {
-        let stems_from_upgrade = self.epoch.shares_members_with(Epoch::default());
-
         for local in offers.local {
             if !self.exists() && !local.has_storage {
                 self.members.remove(&local.data);
-            } else if self.contains(&local.data) || (local.is_inherited && stems_from_upgrade) {
-                self.add_local(local, offers.node);
+            } else if self.contains(&local.data) || local.is_inherited {
+                self.add_local(local, offers);
+            }
+        }
+    }
+
+    /// Removes the members whose data was on an earlier host with this node's name.
+    pub(super) fn remove_predecessor(&mut self, offers: Offers<'_>) {
+        let own_id = offers.node_id.to_string();
+
+        for local in offers.local.iter().filter(|local| !local.is_exempt) {
+            let member = self.members.get(&local.data).filter(|member| member.has_storage);
+            if member.and_then(|member| member.node_id.as_ref()).is_some_and(|id| *id != own_id) {
+                tracing::debug!(data = local.data.as_str(), "the home was on an earlier host with this name");
+                self.on_held(local.data.clone());
             }
         }
     }
 
     /// Whether the service gets a home for this instance, once this node has asked the other members.
     pub(super) fn needs_home(&self, local: &Local) -> bool {
-        let has_storage = |(data, member): (&DataSet, &Member)| member.has_storage || data.is_of_hosts();
         let is_newcomer = !local.was_serving && !self.contains(&local.data);
-        local.has_storage || (is_newcomer && self.members.iter().any(has_storage))
+        local.has_storage || (is_newcomer && self.members.values().any(|member| member.has_storage))
     }
 
     /// Founds the home, or adds the exempt instances to it. Call it only once this node has asked the other members.
@@ -301,12 +343,10 @@ impl FirstSeen {
         }
 
         for local in offers.local.iter().filter(|local| local.is_exempt) {
-            let has_instance = offers.local.iter().any(|other| self.contains(&other.data))
-                || offers.others.iter().any(|endpoint| self.contains(&endpoint.data_set()));
-            if !has_instance {
+            if !offers.has_instance_in(self) {
                 self.replace(Some(now_ms));
             }
-            self.add_local(local, offers.node);
+            self.add_local(local, offers);
         }
     }
 
@@ -320,50 +360,75 @@ impl FirstSeen {
             self.add_endpoint(endpoint);
         }
         for local in offers.local.iter().filter(|local| local.was_serving || local.is_exempt) {
-            self.add_local(local, offers.node);
+            self.add_local(local, offers);
         }
         if self.members.is_empty() {
-            self.add_local(founder, offers.node);
+            self.add_local(founder, offers);
         }
     }
 
-    /// The node whose configured instance is missing, if its removal would end the home. The flag tells whether that node
-    /// reports a removal itself.
-    pub(super) fn missing_host(&self, offers: Offers<'_>) -> Option<(&str, bool)> {
-        let member = self.members.get(&DataSet::of_hosts()).filter(|member| !member.is_kept)?;
-        let has_other_storage = self.members.iter().any(|(data, other)| other.has_storage && !data.is_of_hosts());
+    /// Whether the home consists of configured or registered instances that are all missing, so that it may end.
+    pub(super) fn may_end(&self, offers: Offers<'_>) -> bool {
+        let keeps_home =
+            |(data, member): (&DataSet, &Member)| member.is_kept || (member.has_storage && !data.is_of_programs());
+        let mut programs = self.members.keys().filter(|data| data.is_of_programs()).peekable();
+        if programs.peek().is_none() || self.members.iter().any(keeps_home) {
+            return false;
+        }
 
-        (!has_other_storage && !offers.has_configured()).then_some((&member.node, member.reports_removal))
+        let is_offered = |data: &DataSet| {
+            offers.local.iter().any(|local| local.data == *data)
+                || offers.others.iter().any(|endpoint| endpoint.data_set() == *data)
+        };
+        !programs.any(is_offered)
+    }
+
+    /// The nodes whose configured or registered instances are not known to be removed. The flag tells whether that node
+    /// reports a removal itself.
+    pub(super) fn unremoved_programs(&self) -> impl Iterator<Item = (&str, bool)> {
+        let programs = self.members.iter().filter(|(data, member)| data.is_of_programs() && !member.is_removed);
+        programs.map(|(_, member)| (member.node.as_str(), member.is_announced))
+    }
+
+    /// Notes that this node has no configured or registered instance any more.
+    pub(super) fn on_removed(&mut self, node: &str) {
+        self.members.entry(DataSet::of_programs(node)).and_modify(|member| member.is_removed = true);
     }
 
     /// Ends the home after the removal of its last configured instance, unless that would release an instance with storage.
-    pub(super) fn on_removed(&mut self, offers: Offers<'_>) {
-        let holds_storage = offers.local.iter().any(|local| local.has_storage && self.has_held(&local.data))
-            || offers.others.iter().any(|endpoint| endpoint.is_held_for_tcp() && endpoint.has_storage());
+    pub(super) fn end(&mut self, offers: Offers<'_>) {
+        let holds_storage = offers.local.iter().any(|local| local.has_storage)
+            || offers.others.iter().any(|endpoint| endpoint.is_outside_home() && endpoint.has_storage());
 
         if holds_storage {
-            self.members.entry(DataSet::of_hosts()).and_modify(|member| member.is_kept = true);
+            self.members.values_mut().for_each(|member| member.is_kept = true);
         } else if self.exists() {
             self.replace(None);
         } else {
-            self.members.remove(&DataSet::of_hosts());
+            self.members.retain(|data, _| !data.is_of_programs());
         }
     }
 
     fn add_endpoint(&mut self, endpoint: &Endpoint) {
         let member = Member {
+            node_id: Some(endpoint.key.node.to_string()),
             has_storage: endpoint.has_storage(),
             is_tcp: endpoint.protocol == Protocol::Tcp,
-            reports_removal: true,
+            is_announced: true,
             ..Member::default()
         };
         self.add(endpoint.data_set(), endpoint.spiffe.node(), member);
     }
 
-    fn add_local(&mut self, local: &Local, node: &str) {
-        let is_tcp = local.protocol == Protocol::Tcp;
-        let member = Member { has_storage: local.has_storage, is_tcp, reports_removal: true, ..Member::default() };
-        self.add(local.data.clone(), node, member);
+    fn add_local(&mut self, local: &Local, offers: Offers<'_>) {
+        let member = Member {
+            node_id: Some(offers.node_id.to_string()),
+            has_storage: local.has_storage,
+            is_tcp: local.protocol == Protocol::Tcp,
+            is_announced: true,
+            ..Member::default()
+        };
+        self.add(local.data.clone(), offers.node, member);
     }
 
     fn add(&mut self, data: DataSet, node: &str, mut member: Member) {
@@ -372,7 +437,9 @@ impl FirstSeen {
             return;
         }
 
-        if !data.is_of_pods() {
+        if data.is_of_pods() {
+            member.node_id = None;
+        } else {
             node.clone_into(&mut member.node);
         }
         if !self.held.remove(&data) && data.is_of_pods() {

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use starling_proto::{DataSet, Endpoint, Hold, Home, MeshName, NodeId, Protocol, ServiceName, Services};
+use starling_proto::{DataSet, Endpoint, Hold, Home, LINK_LABEL, MeshName, NodeId, Protocol, ServiceName, Services};
 
 use super::first_seen::{Epoch, FirstSeen, Local, Offers};
+use super::migrate::{self, Upgrade};
 
 /// Maximum number of services whose homes a node remembers. Beyond it, those without instances are forgotten.
 const MAX_SERVICES: usize = 50_000;
@@ -20,6 +21,8 @@ const MAX_SERVICES: usize = 50_000;
 pub(super) struct StoredHomes {
     /// False in stored data of 0.4.0. Always written as true.
     pub(super) knows_homes: bool,
+    /// False in stored data of 0.5.0 and earlier. Always written as true.
+    pub(super) holds_programs: bool,
     pub(super) services: BTreeMap<ServiceName, FirstSeen>,
 }
 
@@ -27,17 +30,17 @@ pub(super) struct StoredHomes {
 pub(super) type Declarations = BTreeMap<ServiceName, (Home, u64)>;
 
 /// What this node had when it started.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Start {
     /// Its own homes.
     Restart,
-    /// The data directory of 0.4.0 or earlier.
-    Upgrade,
+    /// The data directory of an earlier release.
+    Upgrade(Upgrade),
     /// Nothing, because the node is new or its file was damaged.
     Empty,
 }
 
-/// An instance of this node that a first-seen home applies to.
+/// An instance of this node that is no import.
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Candidate {
@@ -49,7 +52,9 @@ pub(super) struct Candidate {
     pub(super) predates_agent: bool,
     /// The protocol of its default port.
     pub(super) protocol: Protocol,
-    /// It has had TCP connections that were not HTTP.
+    /// It has a `tcp` or `detect` port.
+    pub(super) may_be_database: bool,
+    /// It has a `tcp` port, or has had TCP connections that were not HTTP.
     pub(super) has_connections: bool,
 }
 
@@ -68,6 +73,7 @@ pub(super) struct Situation<'s> {
     /// False shortly after the start, when services may still be missing.
     pub(super) has_catalog: bool,
     pub(super) is_enroller: bool,
+    pub(super) is_ephemeral: bool,
     pub(super) now_ms: u64,
 }
 
@@ -86,7 +92,11 @@ pub(super) enum Question {
 #[derive(Debug, Default)]
 pub(super) struct Review {
     pub(super) held: BTreeMap<MeshName, Hold>,
+    /// The held instances whose node is still asking.
+    pub(super) preliminary: BTreeSet<MeshName>,
     pub(super) questions: BTreeMap<ServiceName, Question>,
+    /// The services whose home an undeclared instance with TCP connections has just founded.
+    pub(super) founded: Vec<ServiceName>,
 }
 
 pub(super) struct Holds {
@@ -118,7 +128,8 @@ impl Holds {
     pub(super) fn on_responses(&mut self, service: &ServiceName, responses: Vec<FirstSeen>) {
         let home = self.stored.services.entry(service.clone()).or_default();
         let before = home.clone();
-        for response in responses {
+        for mut response in responses {
+            migrate::split_programs(&mut response);
             home.merge(response);
         }
 
@@ -135,6 +146,11 @@ impl Holds {
     /// Whether an instance is held about whose service no other member has been asked.
     pub(super) fn is_waiting(&self) -> bool {
         self.serving.iter().any(|(name, is_serving)| !is_serving && !self.asked.contains_key(&name.service))
+    }
+
+    /// Whether the service is known to get TCP connections that are not HTTP.
+    pub(super) fn has_connections(&self, service: &ServiceName) -> bool {
+        self.stored.services.get(service).is_some_and(|home| home.has_connections)
     }
 
     /// Updates the homes from the catalog and the local instances, and decides which of those are held.
@@ -207,7 +223,7 @@ impl Holds {
             home.has_connections |= candidate.has_connections;
             if !declared.contains(&candidate.data.place(service, situation.node)) {
                 home.on_held(candidate.data.clone());
-                review.held.insert(candidate.name.clone(), home.hold(candidate.protocol));
+                review.held.insert(candidate.name.clone(), Hold::Service);
             }
         }
     }
@@ -225,30 +241,36 @@ impl Holds {
         let restarting = (situation.restarting)(service);
         let others = listed.into_iter().flat_map(|instances| instances.iter()).chain(&restarting);
         let others: Vec<_> =
-            others.filter(|other| other.key.node != situation.this && other.may_be_database()).collect();
+            others.filter(|other| other.key.node != situation.this && !other.labels.contains_key(LINK_LABEL)).collect();
+        home.has_connections |= candidates.iter().any(|candidate| candidate.has_connections);
         let mut local: Vec<_> = candidates.iter().map(|candidate| self.local(candidate, home)).collect();
 
         let epoch = home.epoch;
-        home.observe(Offers { node: situation.node, local: &local, others: &others });
-        home.has_connections |= candidates.iter().any(|candidate| candidate.has_connections);
-        // An old copy must not serve while this node asks where the home is now.
-        if home.has_moved_since(epoch) {
-            for local in &mut local {
-                local.was_serving = false;
-            }
+        home.observe(Offers { node: situation.node, node_id: situation.this, local: &local, others: &others });
+        for local in &mut local {
+            local.is_inherited &= home.epoch.continues(epoch);
+            // An old copy must not serve while this node asks where the home is now.
+            local.was_serving &= !home.has_moved_since(epoch);
         }
 
-        let offers = Offers { node: situation.node, local: &local, others: &others };
+        let offers = Offers { node: situation.node, node_id: situation.this, local: &local, others: &others };
+        if situation.is_ephemeral {
+            home.remove_predecessor(offers);
+        }
         home.add_own(offers);
         let is_informed = situation.has_catalog && self.asked.get(service) == Some(&home.epoch);
         let removal = if situation.has_catalog { review_removal(service, home, offers, situation) } else { None };
         if is_informed {
+            let had_home = home.exists();
             home.decide(offers, situation.now_ms);
+            if !had_home && home.exists() && home.has_connections && local.iter().any(|local| !local.is_exempt) {
+                review.founded.push(service.clone());
+            }
             self.asked.insert(service.clone(), home.epoch);
         }
 
         // An instance that serves without a home shows that the service has none. That saves most questions.
-        let may_be_stopped = others.iter().all(|endpoint| endpoint.is_held_for_tcp());
+        let may_be_stopped = others.iter().all(|endpoint| endpoint.is_outside_home());
         let may_have_missed = self.start == Start::Empty && (!situation.has_catalog || may_be_stopped);
         let mut is_any_outside = false;
         for (candidate, local) in candidates.iter().zip(&local) {
@@ -260,7 +282,11 @@ impl Holds {
             let hold =
                 if is_informed { final_hold(local, home) } else { preliminary_hold(local, home, may_have_missed) };
             if hold != Hold::None {
+                tracing::debug!(instance = %candidate.name, ?hold, is_informed, "holding an instance");
                 review.held.insert(candidate.name.clone(), hold);
+                if !is_informed && !home.has_held(&local.data) {
+                    review.preliminary.insert(candidate.name.clone());
+                }
             }
         }
 
@@ -276,14 +302,14 @@ impl Holds {
         };
         review.questions.extend(question.map(|question| (service.clone(), question)));
 
-        if candidates.is_empty() && restarting.is_empty() && home.missing_host(offers).is_none() {
+        if candidates.is_empty() && restarting.is_empty() && !home.may_end(offers) {
             self.reviewed.insert(service.clone(), listed.cloned());
         }
     }
 
     fn local(&self, candidate: &Candidate, home: &FirstSeen) -> Local {
         let has_run = candidate.predates_agent && !home.has_held(&candidate.data);
-        let is_inherited = has_run && self.start == Start::Upgrade;
+        let is_inherited = matches!(&self.start, Start::Upgrade(upgrade) if upgrade.has_served(candidate, home));
 
         // After a restart, a container with storage may have been created while the agent was away.
         let has_served_before = has_run && self.start == Start::Restart && !home.exists() && !candidate.has_storage;
@@ -291,6 +317,7 @@ impl Holds {
             data: candidate.data.clone(),
             has_storage: candidate.has_storage,
             protocol: candidate.protocol,
+            may_be_database: candidate.may_be_database,
             is_exempt: candidate.is_exempt,
             was_serving: self.serving.get(&candidate.name).copied().unwrap_or(is_inherited || has_served_before),
             is_inherited,
@@ -305,8 +332,11 @@ fn final_hold(local: &Local, home: &mut FirstSeen) -> Hold {
         return Hold::None;
     }
 
-    home.on_held(local.data.clone());
-    home.hold(local.protocol)
+    let hold = home.hold(local);
+    if hold != Hold::None {
+        home.on_held(local.data.clone());
+    }
+    hold
 }
 
 /// The hold of an instance that is no known member, while its node asks. `may_have_missed`: the service may have a home that
@@ -316,14 +346,14 @@ fn preliminary_hold(local: &Local, home: &FirstSeen, may_have_missed: bool) -> H
         return Hold::None;
     }
     if home.has_held(&local.data) {
-        return home.hold(local.protocol);
+        return home.hold(local);
     }
 
-    // A member that this node has not learned yet may declare `tcp`, so HTTP requests are held too.
-    if home.exists() || home.needs_home(local) {
+    // A member that this node has not learned yet may have a volume, so HTTP requests are held too.
+    if home.exists() && !home.knows_members && local.may_be_database {
         return Hold::Service;
     }
-    if may_have_missed { home.hold(local.protocol) } else { Hold::None }
+    if home.exists() || home.needs_home(local) || may_have_missed { home.hold(local) } else { Hold::None }
 }
 
 /// Ends a home whose last configured instance was removed. Returns the node to ask if only that node can tell.
@@ -333,17 +363,24 @@ fn review_removal(
     offers: Offers<'_>,
     situation: &Situation<'_>,
 ) -> Option<String> {
-    let (node, reports_removal) = home.missing_host(offers)?;
-    if node != situation.node {
-        if !situation.up_nodes.contains(node) || (situation.may_return)(service) {
+    if !offers.local.iter().any(|local| local.data.is_of_programs()) {
+        home.on_removed(situation.node);
+    }
+    if !home.may_end(offers) {
+        return None;
+    }
+
+    let unremoved: Vec<_> = home.unremoved_programs().collect();
+    if !unremoved.is_empty() {
+        if unremoved.iter().any(|(node, _)| !situation.up_nodes.contains(node)) || (situation.may_return)(service) {
             return None;
         }
-        if reports_removal {
-            return Some(node.to_owned());
+        if let Some((node, _)) = unremoved.iter().find(|(_, reports_removal)| *reports_removal) {
+            return Some((*node).to_owned());
         }
     }
 
-    home.on_removed(offers);
+    home.end(offers);
     None
 }
 

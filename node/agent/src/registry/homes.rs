@@ -18,8 +18,9 @@ use tokio::time::Instant;
 use super::Registry;
 use super::admission::{Admitted, Entry};
 use super::first_seen::{Epoch, FirstSeen};
-use super::holds::{Declarations, Holds, Question, Situation, StoredHomes};
+use super::holds::{Candidate, Declarations, Holds, Question, Review, Situation, StoredHomes};
 use super::migrate;
+use super::neighbors::Neighbor;
 use crate::home_reports;
 
 const FILE: &str = "databases.json";
@@ -34,6 +35,8 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_REVIEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time before a question is repeated.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum time for which a new instance waits for members that are up, but do not respond. That counts as a partition then.
+const MAX_SILENCE: Duration = Duration::from_secs(30);
 /// Maximum number of enrollers, and of other members, that are asked about a service.
 const MAX_ASKED: usize = 3;
 /// Maximum number of services that are asked about at a time.
@@ -61,7 +64,7 @@ impl SharedHomes {
     pub(super) fn record(&self, entry: &Entry, node: &str) -> v1::HomeRecord {
         let holds = self.0.lock();
         match holds.stored.services.get(&entry.instance.service) {
-            Some(home) if entry.instance.may_be_database() => home.record(&entry.instance.data_set(node)),
+            Some(home) if entry.instance.may_have_home() => home.record(&entry.instance.data_set(node)),
             _ => v1::HomeRecord::default(),
         }
     }
@@ -82,6 +85,10 @@ pub(super) struct SavedHomes {
     /// The file was lost, so only other members can tell where this node's services live.
     is_lost: bool,
     questions: BTreeMap<ServiceName, Question>,
+    /// The containers that may use a held copy, each with the service of that copy.
+    callers: BTreeMap<MeshName, ServiceName>,
+    /// The part of `callers` that has no other cause for its hold.
+    pub(super) held_with: BTreeMap<MeshName, ServiceName>,
 }
 
 impl SavedHomes {
@@ -97,6 +104,8 @@ impl SavedHomes {
             declared: Default::default(),
             is_lost,
             questions: BTreeMap::new(),
+            callers: BTreeMap::new(),
+            held_with: BTreeMap::new(),
         }
     }
 
@@ -105,7 +114,7 @@ impl SavedHomes {
         let holds = self.decide(registry, admitted);
         // Written first, so that no crash loses a decision that has had an effect.
         self.save().await;
-        registry.proxy.inbound.services.set_first_seen_holds(holds);
+        registry.proxy.inbound.services.set_holds(holds, self.callers.keys().cloned().collect());
     }
 
     fn decide(&mut self, registry: &Registry, admitted: &Admitted) -> BTreeMap<MeshName, Hold> {
@@ -132,6 +141,7 @@ impl SavedHomes {
             up_nodes: &up_members.map(|member| member.name.as_str()).collect(),
             has_catalog: discovery.has_all_services() && discovery.vips.has_all_names(),
             is_enroller: membership.documents().is_enroller(view.this),
+            is_ephemeral: proxy.identity.load().as_peer().forget_after.is_some(),
             now_ms: clock::now_millis(),
         };
         let candidate = |entry: &Arc<Entry>| {
@@ -139,13 +149,64 @@ impl SavedHomes {
             entry.instance.candidate(&node.name, has_connections)
         };
         let candidates: Vec<_> =
-            admitted.entries.values().filter(|entry| entry.instance.may_be_database()).map(candidate).collect();
+            admitted.entries.values().filter(|entry| entry.instance.may_have_home()).map(candidate).collect();
 
         let review = self.shared.0.lock().review(&candidates, &situation);
-        self.questions = review.questions;
+        if situation.is_ephemeral {
+            for service in &review.founded {
+                tracing::warn!(
+                    "{service} now lives on this ephemeral host, and other hosts will get none of its connections; if any \
+                     instance may serve, mark it as replicated, or run `starling home {service} --anywhere --dir CA`"
+                );
+            }
+        }
 
-        let hold = |name: &MeshName| (name.clone(), review.held.get(name).copied().unwrap_or_default());
-        admitted.entries.keys().map(hold).collect()
+        let hold = |name: &MeshName| review.held.get(name).copied().unwrap_or_default();
+        self.callers = self.callers_of_copies(admitted, &registry.admitted.load(), &candidates, &review);
+        self.held_with = self.callers.clone();
+        self.held_with.retain(|name, _| hold(name) < Hold::Service);
+
+        let holds = admitted.entries.keys().map(|name| (name.clone(), hold(name))).collect();
+        self.questions = review.questions;
+        holds
+    }
+
+    /// The containers that may use a held copy, each with the service of that copy. `before` has the instances until now.
+    fn callers_of_copies(
+        &self,
+        admitted: &Admitted,
+        before: &Admitted,
+        candidates: &[Candidate],
+        review: &Review,
+    ) -> BTreeMap<MeshName, ServiceName> {
+        let mut callers = BTreeMap::new();
+        if review.held.is_empty() {
+            return callers;
+        }
+
+        let holds = self.shared.0.lock();
+        let neighbor = |candidate: &Candidate| {
+            let has_connections = candidate.has_connections || holds.has_connections(&candidate.name.service);
+            Some((candidate.name.clone(), Neighbor::of(&admitted.entries[&candidate.name].instance, has_connections)?))
+        };
+        let containers: Vec<_> = candidates.iter().filter_map(neighbor).collect();
+
+        for (copy_name, copy) in &containers {
+            let Some(hold) = review.held.get(copy_name) else { continue };
+            if *hold == Hold::Connections && !copy.has_connections {
+                continue;
+            }
+
+            for (name, _) in containers.iter().filter(|(_, container)| container.may_use(copy)) {
+                // Most new containers with a volume are released at once, so they interrupt no container that serves.
+                let is_serving = before.entries.contains_key(name) && !self.callers.contains_key(name);
+                if !(is_serving && review.preliminary.contains(copy_name)) {
+                    tracing::debug!(instance = %name, copy = %copy_name, "holding a container with the copy that it may use");
+                    callers.entry(name.clone()).or_insert_with(|| copy.service.clone());
+                }
+            }
+        }
+        callers
     }
 
     async fn save(&mut self) {
@@ -212,10 +273,12 @@ fn log_new_holds(registry: &Registry, logged: &BTreeSet<String>) -> BTreeSet<Str
 /// Asks the questions that the reviews raise.
 async fn ask_continually(registry: &Registry) {
     let mut not_before: BTreeMap<ServiceName, Instant> = BTreeMap::new();
+    let mut silent_since: BTreeMap<ServiceName, Instant> = BTreeMap::new();
 
     loop {
         tokio::time::sleep(REVIEW_INTERVAL).await;
         not_before.retain(|_, time| *time > Instant::now());
+        silent_since.retain(|_, time| time.elapsed() < 2 * MAX_SILENCE);
 
         let (mut questions, is_lost) = {
             let homes = &mut registry.saved.lock().await.homes;
@@ -234,29 +297,50 @@ async fn ask_continually(registry: &Registry) {
         let mut asking = asking.buffer_unordered(MAX_CONCURRENT_QUESTIONS);
 
         while let Some((service, question, responses)) = asking.next().await {
-            let is_unanswered = responses.is_empty() && must_reach_member;
+            let Responses { homes, is_conclusive } = responses;
+            let is_awaited = !is_conclusive
+                && question == Question::Home
+                && silent_since.entry(service.clone()).or_insert_with(Instant::now).elapsed() < MAX_SILENCE;
+
+            let is_unanswered = is_awaited || (homes.is_empty() && must_reach_member);
+            tracing::debug!(%service, ?question, responses = homes.len(), is_unanswered, "asked where a service lives");
             if is_unanswered || question != Question::Home {
                 not_before.insert(service.clone(), Instant::now() + QUESTION_INTERVAL);
             }
             if !is_unanswered {
-                registry.homes.0.lock().on_responses(&service, responses);
+                silent_since.remove(&service);
+                registry.homes.0.lock().on_responses(&service, homes);
             }
         }
         registry.review().await;
     }
 }
 
-/// Returns the responses that have arrived. A new node, such as the sidecar of a replaced pod, cannot see a stopped
+/// The responses that have arrived.
+struct Responses {
+    homes: Vec<FirstSeen>,
+    /// False if only members that did not respond may know a home.
+    is_conclusive: bool,
+}
+
+/// Asks other members about a service. A new node, such as the sidecar of a replaced pod, cannot see a stopped
 /// database in the catalog.
-async fn ask(registry: &Registry, service: &ServiceName, question: &Question) -> Vec<FirstSeen> {
+async fn ask(registry: &Registry, service: &ServiceName, question: &Question) -> Responses {
     let membership = &registry.membership;
     let view = membership.view().load_full();
 
     let asked = members_to_ask(registry, &view, service, question);
     let responses = join_all(asked.iter().map(|member| membership.home_at(member.address.quic(), service))).await;
 
+    let is_enroller = |member: &Member| membership.documents().is_enroller(member.id);
+    let has_enroller = asked.iter().any(|member| is_enroller(member));
+    let mut responders = asked.iter().zip(&responses).filter(|(_, response)| response.is_some());
+    let has_authority = asked.is_empty() || responders.any(|(member, _)| !has_enroller || is_enroller(member));
+
     // A member that does not know the service responds with nothing.
-    responses.into_iter().flatten().map(|json| serde_json::from_slice(&json).unwrap_or_default()).collect()
+    let homes: Vec<FirstSeen> =
+        responses.into_iter().flatten().map(|json| serde_json::from_slice(&json).unwrap_or_default()).collect();
+    Responses { is_conclusive: has_authority || homes.iter().any(FirstSeen::exists), homes }
 }
 
 /// The enrollers, which are trusted and long-lived, and members that may run the service. No other node may move its home.
@@ -310,7 +394,7 @@ mod tests {
         std::fs::write(directory.path().join(FILE), FILE_OF_0_4).unwrap();
 
         let mut homes = SavedHomes::load(directory.path(), true, &DamagedFiles::default());
-        assert_eq!(homes.shared.0.lock().start, Start::Upgrade);
+        assert!(matches!(homes.shared.0.lock().start, Start::Upgrade(_)));
         homes.save().await;
         directory
     }

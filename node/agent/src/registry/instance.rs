@@ -16,6 +16,7 @@ use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 use starling_proxy::links::Import;
 
 use super::holds::Candidate;
+use super::neighbors::Neighborhood;
 
 /// One running program under one service name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,10 +52,14 @@ pub struct Instance {
     pub pod: Option<PodInfo>,
     /// The cluster of a pod, if its node knows it.
     pub cluster: Option<ClusterId>,
-    /// The instance has data that outlives its program, so that its service needs a home (decision 97).
+    /// The instance may have data that outlives its program, so that its service needs a home (decision 97).
     pub has_storage: bool,
-    /// The instance ran when this agent started. After an upgrade from 0.4.0 or earlier, it therefore keeps serving.
+    /// The instance ran when this agent started. After an upgrade, it therefore keeps serving.
     pub predates_agent: bool,
+    /// Unix time at which its container was created. For other instances, the registry notes when it first offered their version.
+    pub created_ms: Option<u64>,
+    /// The position of a container among those of its host.
+    pub neighborhood: Option<Neighborhood>,
     /// The address of a sidecar's pod, at which its program may listen instead of loopback.
     pub fallback_address: Option<IpAddr>,
 }
@@ -132,6 +137,8 @@ impl Instance {
             cluster: None,
             has_storage: false,
             predates_agent: false,
+            created_ms: None,
+            neighborhood: None,
             fallback_address: None,
         }
     }
@@ -148,12 +155,17 @@ impl Instance {
         if let Some(mode) = service.traceparent {
             labels.insert(TRACEPARENT_LABEL.to_owned(), mode.to_string());
         }
+        if service.replicated {
+            labels.insert(REPLICATED_LABEL.to_owned(), "true".to_owned());
+        }
 
-        // The configuration of a sidecar describes a pod.
+        // The configuration of a sidecar describes a pod. Nobody can see the storage of other programs.
         let has_storage = if node.ends_with(POD_SUFFIX) {
             labels.contains_key(DATA_LABEL)
+        } else if labels.contains_key(CONTAINER_LABEL) {
+            labels.contains_key(VOLUMES_LABEL)
         } else {
-            !labels.contains_key(CONTAINER_LABEL) || labels.contains_key(VOLUMES_LABEL)
+            service.all_ports().any(|port| port.protocol.may_be_opaque())
         };
 
         let default_port =
@@ -162,7 +174,6 @@ impl Instance {
         Self {
             labels,
             has_storage,
-            predates_agent: true,
             weight: service.weight,
             tier: service.tier,
             further_ports: further_ports.collect(),
@@ -186,7 +197,7 @@ impl Instance {
 
         let name = InstanceName::default_for(node, None);
         Self {
-            has_storage: true,
+            has_storage: egress.protocol.may_be_opaque(),
             weight: egress.weight,
             tier: egress.tier,
             ..Self::new(egress.name.clone(), name, port)
@@ -215,25 +226,25 @@ impl Instance {
         DataSet::of(node, self.cluster, |key| self.labels.get(key).map(String::as_str))
     }
 
-    /// Whether a first-seen home applies to the instance, as in [`starling_proto::Endpoint::may_be_database`].
-    pub(super) fn may_be_database(&self) -> bool {
-        self.ports(0).any(|(_, port)| port.protocol.may_be_opaque() && !matches!(port.target, Target::Import(_)))
+    /// Whether a first-seen home applies to the instance. All gateways of a link lead to the same instances.
+    pub(super) const fn may_have_home(&self) -> bool {
+        self.has_ports() && !matches!(self.default_port.target, Target::Import(_))
     }
 
     /// The facts that decide whether the instance is in the first-seen home of its service.
     pub(super) fn candidate(&self, node: &str, has_connections: bool) -> Candidate {
-        let data = self.data_set(node);
-        let is_configured = data.is_of_hosts() || matches!(self.default_port.target, Target::External(_));
+        let is_egress = matches!(self.default_port.target, Target::External(_));
         let has_strict_check = self.ports(0).any(|(_, port)| port.health.as_ref().is_some_and(|check| check.strict));
 
         Candidate {
             name: self.mesh_name(),
-            data,
+            data: self.data_set(node),
             has_storage: self.has_storage,
-            is_exempt: is_configured || has_strict_check || self.labels.contains_key(REPLICATED_LABEL),
+            is_exempt: is_egress || has_strict_check || self.labels.contains_key(REPLICATED_LABEL),
             predates_agent: self.predates_agent,
             protocol: self.default_port.protocol,
-            has_connections,
+            may_be_database: self.ports(0).any(|(_, port)| port.protocol.may_be_opaque()),
+            has_connections: has_connections || self.ports(0).any(|(_, port)| port.protocol == Protocol::Tcp),
         }
     }
 

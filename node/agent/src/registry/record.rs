@@ -6,7 +6,7 @@ use prost::Message as _;
 use starling_config::{Health, Node};
 use starling_gossip::catalog::{Key, signed_size};
 use starling_proto::mesh::v1;
-use starling_proto::{CHECK_FAILS_LABEL, Hold, STARTING_LABEL};
+use starling_proto::{CHECK_FAILS_LABEL, HELD_WITH_LABEL, Hold, STARTING_LABEL, ServiceName, VERSION_LABEL};
 use starling_proxy::inbound::Readiness;
 
 use super::instance::{Instance, InstancePort};
@@ -20,12 +20,15 @@ pub(super) enum PortHealth {
     Down,
 }
 
-/// The position of an instance relative to the home of its service.
+/// The facts about an instance that the registry adds to those of its source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Standing {
     pub(super) home: v1::HomeRecord,
     /// By endpoint number.
     pub(super) holds: BTreeMap<u32, Hold>,
+    /// The service of the held copy that is the only cause of these holds.
+    pub(super) held_with: Option<ServiceName>,
+    pub(super) deployed_ms: u64,
 }
 
 /// Builds the record of the instance with this `number`. `health` and `is_closed` return the state of a port, given its
@@ -62,6 +65,9 @@ pub(super) fn build(
     if let Some(label) = hold(number).label() {
         labels.insert(label.to_owned(), "true".to_owned());
     }
+    if let Some(copy) = &standing.held_with {
+        labels.insert(HELD_WITH_LABEL.to_owned(), copy.to_string());
+    }
     if instance.readiness == Readiness::Starting {
         labels.insert(STARTING_LABEL.to_owned(), "true".to_owned());
     }
@@ -86,6 +92,7 @@ pub(super) fn build(
         route: default.route,
         ports: further.collect(),
         pod: instance.pod.as_ref().map(|pod| pod.to_record(&instance.service)),
+        deployed_ms: standing.deployed_ms,
         home: Some(v1::HomeRecord {
             has_storage: instance.has_storage,
             cluster: instance.cluster.map(|cluster| cluster.0),
@@ -111,10 +118,15 @@ fn port_record(port: &InstancePort, health: PortHealth, closed: bool) -> v1::Por
 
 /// Bytes of the signed record while the instance is healthy, drains and, if it has storage, is in a home.
 pub(super) fn size(instance: &Instance, number: u32, node: &Node) -> usize {
+    // A Unix time in milliseconds has 41 bits.
+    const TIME: u64 = 1 << 41;
+
     let mut standing = Standing::default();
-    if instance.has_storage && instance.may_be_database() {
-        // A Unix time in milliseconds has 41 bits.
-        let since_ms = Some(1 << 41);
+    if instance.labels.contains_key(VERSION_LABEL) {
+        standing.deployed_ms = TIME;
+    }
+    if instance.has_storage {
+        let since_ms = Some(TIME);
         standing.home =
             v1::HomeRecord { since_ms, is_member: true, knows_members: true, has_connections: true, ..standing.home };
     }

@@ -29,20 +29,22 @@ pub(crate) struct Registrations {
     file: StateFile<BTreeMap<MeshName, Registration>>,
     /// The key of an instance with the default name is its service.
     all: BTreeMap<MeshName, Registration>,
-    /// The keys of `all` at the start of this process.
+    /// The keys of `all`, and the names of the configured instances, at the start of this process.
     restored: BTreeSet<MeshName>,
     registry: Registry,
 }
 
 impl Registrations {
     /// Reads the instances that were registered before this start.
-    pub(crate) fn load(registry: &Registry, damaged: &DamagedFiles) -> Self {
+    pub(crate) fn load(registry: &Registry, configured: &[Instance], damaged: &DamagedFiles) -> Self {
         let (file, stored) = StateFile::open(registry.node.data_dir.join(FILE), OPTIONS, damaged);
         let all: BTreeMap<_, _> = match stored {
             Stored::Found(all) => all,
             Stored::Missing | Stored::Damaged(_) => BTreeMap::new(),
         };
-        Self { file, restored: all.keys().cloned().collect(), all, registry: registry.clone() }
+
+        let restored = all.keys().cloned().chain(configured.iter().map(Instance::mesh_name)).collect();
+        Self { file, restored, all, registry: registry.clone() }
     }
 
     /// Repeats a write that has failed.
@@ -53,7 +55,11 @@ impl Registrations {
     }
 
     /// The configured instances, and the registered ones with the defaults of this configuration.
-    pub(crate) fn with_configured(&self, config: &Config, configured: Vec<Instance>) -> Update {
+    pub(crate) fn with_configured(&self, config: &Config, mut configured: Vec<Instance>) -> Update {
+        for instance in &mut configured {
+            instance.predates_agent = self.restored.contains(&instance.mesh_name());
+        }
+
         let mut update = self.update(config, &self.all);
         update.insert(InstanceSource::Configuration, configured);
         update

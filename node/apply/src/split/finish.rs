@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 use starling_documents::{Refusal, RefusalKind, Store};
 use starling_manifest::Manifest;
 use starling_proto::version::{has_name, version_name};
-use starling_proto::{Finding, joined};
-use starling_routes::{OTHER_VERSIONS_KIND, Route, Rule, finished_mark};
+use starling_proto::{Finding, clock, joined};
+use starling_routes::{
+    DemotionLimit, MAX_BACKENDS, OTHER_VERSIONS_GROUP, OTHER_VERSIONS_KIND, Route, Rule, finished_mark,
+};
 
 use super::{Assignment, Split, list};
 use crate::instances::Instances;
@@ -37,6 +39,43 @@ impl<'s> Split<'s> {
             |backend: &Value| backend["weight"].as_u64().and_then(|weight| weight.try_into().ok()).unwrap_or(1);
         let others = others.iter().map(|backend| (backend["name"].as_str().unwrap_or_default(), weight(backend)));
         fallback["name"] = json!(finished_mark(others));
+        self.limit_demotions(instances);
+    }
+
+    /// Restricts each demotion to the present instances, unless a command has named the version with weight 0. Such a version
+    /// is not released yet, or has failed its release.
+    fn limit_demotions(&mut self, instances: Option<&Instances>) {
+        let previous = self.previous_rule();
+        let demoted = previous.into_iter().flat_map(|rule| rule.demoted_versions(self.service));
+        let whole: Vec<_> = demoted.filter(|scope| scope.until_ms == u64::MAX).map(|scope| scope.name).collect();
+
+        let prefix = format!("{}-", self.service.name());
+        let backends =
+            self.document["spec"]["rules"][self.index]["backendRefs"].as_array().map_or(&[][..], Vec::as_slice);
+        let is_limited = |backend: &Value| {
+            let version = backend["name"].as_str().and_then(|name| name.strip_prefix(&prefix));
+            let is_loser = backend["weight"] == 0 && backend["kind"] != OTHER_VERSIONS_KIND;
+            is_loser && version.is_some_and(|version| !self.names(version) && !whole.iter().any(|name| name == version))
+        };
+        let limited = backends.iter().take(MAX_BACKENDS).enumerate().filter(|(_, backend)| is_limited(backend));
+        let limited = limited.fold(0, |bits, (index, _)| bits | 1 << index);
+        if limited == 0 || backends.len() >= MAX_BACKENDS {
+            return;
+        }
+
+        // A repeated command changes nothing, unless a demoted version was deployed again. The clock of a host may be ahead.
+        let deployments: Vec<_> = instances.into_iter().flat_map(|all| all.deployments(self.service)).collect();
+        let is_current = |rule: &&Rule| {
+            let mut labels = deployments.iter().filter(|deployment| !rule.demotes(self.service, **deployment));
+            labels.all(|deployment| deployment.label.is_none_or(|label| rule.is_winner(self.service, label)))
+        };
+        let unchanged =
+            previous.filter(is_current).and_then(Rule::demotion_limit).filter(|old| old.backends == limited);
+        let until_ms = deployments.iter().map(|deployment| deployment.time_ms).fold(clock::now_millis(), u64::max);
+
+        let name = unchanged.unwrap_or(DemotionLimit { until_ms, backends: limited }).name();
+        let backend = json!({ "group": OTHER_VERSIONS_GROUP, "kind": OTHER_VERSIONS_KIND, "name": name, "weight": 0 });
+        list(&mut self.document["spec"]["rules"][self.index]["backendRefs"]).push(backend);
     }
 
     /// Finishes the split, unless nodes would ignore that, or it would admit an instance without a version.
@@ -62,7 +101,7 @@ impl<'s> Split<'s> {
     /// if no weighted one runs.
     pub fn keep_demotions(&mut self) {
         let demoted = self.previous_rule().into_iter().flat_map(|rule| rule.demoted_versions(self.service));
-        let demoted: Vec<_> = demoted.map(|name| format!("{}-{name}", self.service.name())).collect();
+        let demoted: Vec<_> = demoted.map(|scope| format!("{}-{}", self.service.name(), scope.name)).collect();
 
         let backends = list(&mut self.document["spec"]["rules"][self.index]["backendRefs"]);
         backends.retain(|backend| backend["weight"] != 0 || demoted.iter().all(|name| backend["name"] != *name));
@@ -103,8 +142,8 @@ impl<'s> Split<'s> {
             backends.any(|backend| backend.version_label(self.service) == Some(name))
         };
 
-        let demoted = route.rules[self.index].demoted_versions(self.service);
-        let bans = joined(demoted.filter(was_banned).filter(|name| !self.names(name)));
+        let demoted: Vec<_> = route.rules[self.index].demoted_versions(self.service).collect();
+        let bans = joined(demoted.iter().map(|scope| &*scope.name).filter(was_banned).filter(|name| !self.names(name)));
         if bans.is_empty() {
             return None;
         }

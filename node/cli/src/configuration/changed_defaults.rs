@@ -3,6 +3,7 @@
 //! Every line that a hint suggests is valid in 0.5.0, so that users can apply it first, and can roll back.
 
 mod containers;
+mod homes;
 mod proxies;
 mod settings;
 mod siblings;
@@ -11,6 +12,7 @@ use serde_json::json;
 use starling_admin::Client;
 use starling_config::Loaded;
 use starling_policy::Policies;
+use starling_proto::Severity;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
@@ -34,6 +36,14 @@ pub(super) fn check(global: &Global, loaded: &Loaded) -> Result<(), Failure> {
     let policies = Policies::of_store(&starling_apply::store_of(&documents)?);
     findings.extend(block_on(containers::check(&client, &policies))?);
     findings.extend(block_on(siblings::check(&client, &status.node.name, policies))?);
+
+    for finding in block_on(homes::check(&client, &status.node.name))? {
+        if finding.severity == Severity::Error {
+            findings.push(finding);
+        } else {
+            output::report_multiline(&finding);
+        }
+    }
     if findings.is_empty() {
         return Ok(());
     }

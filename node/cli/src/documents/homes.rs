@@ -7,7 +7,7 @@ use starling_admin::{ClientError, EndpointReport, HomeSource};
 use starling_apply::{check_home, unsettled_places};
 use starling_documents::{DocumentName, HOME_KIND, HomeDocument, Refusal, Store};
 use starling_manifest::Manifest;
-use starling_proto::{Finding, Home, Place, ServiceName, node_list};
+use starling_proto::{Finding, Home, Place, REPLICATED_LABEL, ServiceName, node_list};
 use tokio::time::Instant;
 
 use crate::args::Global;
@@ -44,7 +44,7 @@ pub(crate) fn warn_of_deletions(present: &Store, deleted: &[DocumentName]) {
         if home != Home::Anywhere && deleted.contains(&HomeDocument::name_for(&service)) {
             let message = format!(
                 "old copies of {service} count again: a container takes its Compose name even while it is stopped, and \
-                 a registered or replicated copy shares the calls"
+                 a replicated copy shares the calls"
             );
             output::report(&Finding::warning(message).with_hint("remove them, or declare the home again"));
         }
@@ -75,6 +75,15 @@ pub(crate) async fn review(global: &Global, homes: &[HomeDocument]) -> Result<()
             let hint = format!("{}; --force applies it", sanitize(&refusal.hint));
             let message = sanitize(&refusal.message);
             return Err(Refusal { message, hint, ..refusal }.into());
+        }
+
+        let replicas = endpoints.iter().filter(|endpoint| endpoint.labels.contains_key(REPLICATED_LABEL));
+        let places = replicas.map(|replica| &replica.place);
+        let left_out: BTreeSet<_> = places.filter(|place| !home.home.contains(place)).collect();
+        if !left_out.is_empty() {
+            let message =
+                format!("{}: the home leaves out replicated instances: {}", home.service, node_list(left_out));
+            output::report(&Finding::warning(message).with_hint("they get no calls, even while the home is down"));
         }
     }
     Ok(())

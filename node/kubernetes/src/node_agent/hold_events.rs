@@ -214,6 +214,8 @@ mod tests {
             container: None,
             local_callers: false,
             other_names: Vec::new(),
+            all_protocols: true,
+            held_with: Vec::new(),
         };
         HomeReport {
             service: service.parse().unwrap(),

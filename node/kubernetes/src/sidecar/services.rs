@@ -76,7 +76,7 @@ pub(super) fn service_config(pod: &Pod, offer: &Offer, has_storage: bool) -> Str
     }
     let labels = [
         (VERSION_LABEL, pod.version().filter(|version| !version.is_empty())),
-        (DATA_LABEL, (has_storage && offer.may_be_database()).then_some(DATA_OF_PODS)),
+        (DATA_LABEL, has_storage.then_some(DATA_OF_PODS)),
         (REPLICATED_LABEL, offer.origin.is_replicated.then_some("true")),
     ];
     let labels: Vec<_> =

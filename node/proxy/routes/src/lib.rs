@@ -38,7 +38,7 @@ pub use route::{
     SPLIT_BY, USER_COOKIE,
 };
 pub use rule::{
-    Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, MAX_BACKENDS, OTHER_VERSIONS, OTHER_VERSIONS_GROUP,
-    OTHER_VERSIONS_KIND, RouteResult, Rule, Serving, StickyKey, finished_mark, is_in_service,
+    Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, DemotionLimit, MAX_BACKENDS, OTHER_VERSIONS,
+    OTHER_VERSIONS_GROUP, OTHER_VERSIONS_KIND, RouteResult, Rule, Serving, StickyKey, finished_mark, is_in_service,
 };
 pub use table::{RouteTable, RoutedPorts, Selection, ServiceRoutes};

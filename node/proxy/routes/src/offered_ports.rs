@@ -150,7 +150,11 @@ impl OfferedPorts {
         if pool.is_empty() {
             routes.select_unoffered(request, called)
         } else if self.is_further(service, called) {
-            routes.select_at(request, called)
+            let has_port = |port| self.pool(service, 0).iter().any(|group| group.port.number == port);
+            match (routes.select_at(request, called), routes.split_for_other_ports(service, has_port)) {
+                (Selection::Service, Some(split)) => Selection::Rule(split, 0),
+                (selection, _) => selection,
+            }
         } else {
             routes.select(request, |port| pool.iter().any(|group| group.port.number == port))
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling_balancing::KeyHash;
 use starling_documents::{DocumentName, read_spec, shown};
 use starling_proto::{Finding, ServiceName, SplitBy, nearest};
@@ -109,6 +109,8 @@ pub struct Route {
     pub keeps_version: bool,
     /// Valid parts that have no effect, or another one than their author may expect.
     pub warnings: Vec<Finding>,
+    /// The route for ports without one of their own. Its only rule has the weights of this route's split of versions.
+    pub(crate) for_other_ports: Option<Box<Self>>,
     totals: Totals,
     pub(crate) rights: Rights,
 }
@@ -116,6 +118,37 @@ pub struct Route {
 impl Route {
     /// Validates a route, whose signer has these rights. The counters of `previous`, its earlier version, continue.
     pub fn read(
+        name: &DocumentName,
+        body: &RouteBody,
+        rights: Rights,
+        previous: Option<&Self>,
+    ) -> Result<Self, Vec<Finding>> {
+        let mut route = Self::read_rules(name, body, rights, previous)?;
+        route.for_other_ports = route.read_split(body).map(Box::new);
+        Ok(route)
+    }
+
+    /// Reads the rule that splits all requests among versions again, without its ports, filters, timeouts and retries. Those
+    /// were written for the requests of one port.
+    fn read_split(&self, body: &RouteBody) -> Option<Self> {
+        let is_split = |rule: &Rule| rule.other_versions.is_some() && rule.matches.iter().any(|only| only.is_empty());
+        let index = self.rules.iter().position(is_split)?;
+
+        let mut backends = body.spec["rules"][index]["backendRefs"].clone();
+        for backend in backends.as_array_mut()? {
+            backend.as_object_mut()?.remove("filters");
+        }
+        let spec = json!({ "parentRefs": body.spec["parentRefs"], "rules": [{ "backendRefs": backends }] });
+
+        let body = RouteBody { spec, ..body.clone() };
+        let mut split = Self::read_rules(&self.name, &body, self.rights.clone(), Some(self)).ok()?;
+        for backend in &mut split.rules[0].backends {
+            backend.port = None;
+        }
+        Some(split)
+    }
+
+    fn read_rules(
         name: &DocumentName,
         body: &RouteBody,
         rights: Rights,
@@ -158,6 +191,7 @@ impl Route {
             affinity: annotations.affinity,
             keeps_version: annotations.keeps_version,
             warnings: validation.finish()?,
+            for_other_ports: None,
             totals: reader.totals,
             rights,
         })

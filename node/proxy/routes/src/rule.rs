@@ -27,8 +27,8 @@ use starling_proto::{Endpoint, LinkName, Port, RetryOn, RouteSettings, ServiceNa
 
 pub(crate) use self::counts::Counters;
 pub use self::counts::{BackendCounts, RouteResult};
+pub use self::finished::{DemotionLimit, Serving, finished_mark, is_in_service};
 use self::finished::{Finished, MARK_PREFIX};
-pub use self::finished::{Serving, finished_mark, is_in_service};
 pub use self::versions::{OTHER_VERSIONS, OTHER_VERSIONS_GROUP, OTHER_VERSIONS_KIND};
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
 use crate::matching::{Match, MatchSpec};
@@ -124,6 +124,7 @@ impl RuleReader<'_> {
         let scope = FilterScope { is_grpc: self.is_grpc, prefix_segments };
         let filters = self.filters(validation, spec.filters, scope);
 
+        let limit = take_limit(&mut spec.backend_refs);
         let other_versions = spec.backend_refs.iter().position(BackendSpec::is_other_versions);
         let has_valid_mark = take_mark(&mut spec.backend_refs);
         let mut backends =
@@ -176,7 +177,7 @@ impl RuleReader<'_> {
         };
 
         if has_valid_mark == Some(true) {
-            rule.finished = Finished::of(&rule);
+            rule.finished = Finished::of(&rule, limit);
         }
         if has_valid_mark.is_some() && rule.finished.is_none() {
             let cause = "the split was changed after it was finished, so versions with weight 0 get no requests";
@@ -245,6 +246,17 @@ impl RuleReader<'_> {
         let total = total.or_insert_with_key(|key| self.previous_totals.get(key).cloned().unwrap_or_default());
         Arc::new(BackendCounts::new(Arc::clone(&self.label), backend, Arc::clone(total)))
     }
+}
+
+/// Removes the last backend if it holds a [`DemotionLimit`].
+fn take_limit(backends: &mut Vec<BackendSpec>) -> DemotionLimit {
+    let last = backends.last().filter(|backend| backend.is_other_versions());
+    let Some(limit) = last.and_then(|backend| DemotionLimit::from_name(&backend.name)) else {
+        return DemotionLimit::default();
+    };
+
+    backends.pop();
+    limit
 }
 
 /// Replaces the [mark of a finished split](finished_mark) with the name that reports show. Returns whether the mark still
@@ -716,6 +728,12 @@ impl Backend {
     #[must_use]
     pub fn version_label(&self, parent: &ServiceName) -> Option<&str> {
         self.service.path().strip_prefix(parent.path())?.strip_prefix('-')
+    }
+
+    /// Its port for a call to these endpoints; 0 stands for the default port.
+    #[must_use]
+    pub fn port_for(&self, called: &Cluster) -> u16 {
+        self.port.or_else(|| Some(called.further_port()?.number)).unwrap_or(0)
     }
 
     /// The service that its instances offer: `parent` if it stands for a version.

@@ -367,6 +367,16 @@ impl ServiceRoutes {
         self.select_by(request, |port| port == Some(further_port))
     }
 
+    /// The split of versions at the default port, as a route with one rule for the ports that have no route of their own.
+    /// `has_port`: whether the default port has this number.
+    pub fn split_for_other_ports(&self, service: &ServiceName, has_port: impl Fn(u16) -> bool) -> Option<&Route> {
+        let is_for_default_port = |route: &&Arc<Route>| {
+            let mut parents = route.parents.iter().filter(|parent| parent.service == *service);
+            route.name.namespace == service.namespace() && parents.any(|parent| parent.port.is_none_or(&has_port))
+        };
+        self.routes.iter().filter(is_for_default_port).find_map(|route| route.for_other_ports.as_deref())
+    }
+
     /// Finds the rule for a request to a service that no node offers. A port that no route names stands for any.
     pub fn select_unoffered(&self, request: &Request<'_>, called: u16) -> Selection<'_> {
         let is_named = self.parent_ports().any(|port| port == called);

@@ -198,7 +198,7 @@ impl LocalEndpoint {
     /// Whether the endpoint is announced as healthy. Before the first result, only an import or an endpoint with a strict
     /// check counts as unhealthy, so that a restart does not withdraw the others.
     pub fn is_healthy(&self) -> bool {
-        if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) || self.hold() >= Hold::Service {
+        if !matches!(self.readiness, Readiness::Ready | Readiness::Terminating) || self.hold() >= Hold::Service {
             return false;
         }
 
@@ -209,9 +209,12 @@ impl LocalEndpoint {
         }
     }
 
-    /// Whether the program itself reports that it is unhealthy.
+    /// Whether the program itself, or the engine of its container, reports that it is unhealthy.
     pub fn fails_but_responds(&self) -> bool {
-        self.health_state() == HealthState::Unhealthy { responds: true }
+        match self.health_state() {
+            HealthState::Unhealthy { responds } => responds,
+            HealthState::Unknown | HealthState::Healthy => self.readiness == Readiness::Failing,
+        }
     }
 
     /// Reports whether the application accepted a connection or a request.

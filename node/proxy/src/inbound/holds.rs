@@ -17,6 +17,8 @@ pub(super) struct LocalHolds {
     pub(super) declared: Arc<Homes>,
     /// By instance. A withdrawn instance is missing, and keeps its hold.
     pub(super) first_seen: BTreeMap<MeshName, Hold>,
+    /// The containers that may use a held copy. No declaration of their own service releases them.
+    pub(super) callers_of_copies: BTreeSet<MeshName>,
     /// The sockets of the offered endpoints that a declared home leaves out.
     excluded_sockets: BTreeSet<(SocketAddr, bool)>,
     /// The offered services that have declared places, each with whether a container offers it, or another program.
@@ -60,6 +62,7 @@ impl LocalHolds {
             None if socket(endpoint).is_some_and(|socket| self.excluded_sockets.contains(&socket)) => Hold::Address,
             None => endpoint.hold.first_seen.load(),
         };
+        let hold = if self.callers_of_copies.contains(&name) { hold.max(Hold::Service) } else { hold };
 
         let is_stronger = hold > endpoint.hold();
         endpoint.hold.current.store(hold);

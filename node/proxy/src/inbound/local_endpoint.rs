@@ -91,6 +91,8 @@ pub enum Readiness {
     /// Announced as unhealthy, because the program has not opened a port yet. Requests are still accepted: the port may open
     /// before callers know.
     Starting,
+    /// Announced as unhealthy, because the container fails its engine's check or is paused. It serves if no endpoint is healthy.
+    Failing,
     /// Announced as unhealthy; its requests are refused.
     NotReady,
     /// Announced as draining; serves requests only while no other endpoint can.

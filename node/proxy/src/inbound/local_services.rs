@@ -138,12 +138,18 @@ impl LocalServices {
     }
 
     /// Sets the holds that follow from first-seen homes, by instance name. Call it before a held instance is offered.
-    pub fn set_first_seen_holds(&self, holds: BTreeMap<MeshName, Hold>) {
+    /// `callers_of_copies` are the containers that may use a held copy, and thus get no calls to their service.
+    pub fn set_holds(&self, first_seen: BTreeMap<MeshName, Hold>, callers_of_copies: BTreeSet<MeshName>) {
         let _writing = self.writing.lock();
-        let before = std::mem::replace(&mut self.holds.lock().first_seen, holds);
-        if before != self.holds.lock().first_seen {
-            self.apply_holds(&self.current.load());
+        let mut holds = self.holds.lock();
+        if holds.first_seen == first_seen && holds.callers_of_copies == callers_of_copies {
+            return;
         }
+
+        holds.first_seen = first_seen;
+        holds.callers_of_copies = callers_of_copies;
+        drop(holds);
+        self.apply_holds(&self.current.load());
     }
 
     fn apply_holds(&self, endpoints: &Endpoints) {

@@ -405,7 +405,7 @@ fn admit(
     }
 
     let takes_requests = match endpoint.readiness {
-        Readiness::Ready | Readiness::Starting => true,
+        Readiness::Ready | Readiness::Starting | Readiness::Failing => true,
         Readiness::NotReady => false,
         // The program may get SIGTERM before callers know, so it takes requests only if no other endpoint is usable.
         Readiness::Terminating => {

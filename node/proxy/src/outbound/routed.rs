@@ -6,6 +6,7 @@
 mod demotion;
 mod fault;
 mod mirror;
+pub(super) mod other_ports;
 mod outage;
 mod own_response;
 mod parent_policy;
@@ -68,7 +69,7 @@ pub(super) fn decide<'r>(
     table.count_for_trials(&call.to.service);
     let routes = table.service(&call.to.service);
     let faults = routes.map_or(&[][..], |routes| routes.faults());
-    let selection = select(call, routes, parent, head);
+    let selection = select(call, routes, clusters, parent, head);
 
     if let Selection::Rule(route, index) = selection
         && let Some(denial) = parent_policy::denial(call, &route.rules[index], clusters, head)
@@ -90,23 +91,31 @@ pub(super) fn decide<'r>(
 fn select<'r>(
     call: &Call<'_>,
     routes: Option<&'r ServiceRoutes>,
+    clusters: &Clusters,
     parent: Option<&Arc<Cluster>>,
     head: &RequestHead,
 ) -> Selection<'r> {
     let (Some(routes), None) = (routes, &call.to.pin) else { return Selection::Service };
 
     with_request(call.caller, call.error_format, head, |request| match parent {
-        Some(cluster) => select_at(routes, cluster, request),
+        Some(cluster) => select_at(routes, clusters, cluster, request),
         None => routes.select_unoffered(request, call.to.port),
     })
 }
 
 /// The rule for a request to the port of this cluster.
 #[inline]
-pub(super) fn select_at<'r>(routes: &'r ServiceRoutes, cluster: &Cluster, request: &Request<'_>) -> Selection<'r> {
-    match cluster.further_port() {
-        Some(port) => routes.select_at(request, port.number),
-        None => routes.select(request, |port| cluster.has_port(port)),
+pub(super) fn select_at<'r>(
+    routes: &'r ServiceRoutes,
+    clusters: &Clusters,
+    cluster: &Arc<Cluster>,
+    request: &Request<'_>,
+) -> Selection<'r> {
+    let Some(port) = cluster.further_port() else { return routes.select(request, |port| cluster.has_port(port)) };
+
+    match routes.select_at(request, port.number) {
+        Selection::Service => other_ports::select(routes, clusters, cluster),
+        selection => selection,
     }
 }
 
@@ -492,7 +501,7 @@ impl<'r> RoutedRequest<'r> {
 
             // A version has the service name of its parent. Use the call's copy of that name, which compares faster.
             let service = if cluster.version().is_some() { &call.to.service } else { cluster.service() };
-            let to = Destination::new(service.clone(), backend.port.unwrap_or(0));
+            let to = Destination::new(service.clone(), backend.port_for(&cluster));
             observer.on_backend(rule.counts_of(index), &to.service);
 
             // The original stays as it is, for a failover.

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use starling_http::RequestHead;
 use starling_http::error_response::ErrorFormat;
+use starling_proto::version::Deployment;
 use starling_routes::{Selection, Serving};
 
 use crate::outbound::{Caller, Context, Destination, request_head, routed};
@@ -30,13 +31,13 @@ pub(super) fn follows_split(context: &Context, caller: &Caller, to: &Destination
     let Some((routes, parent)) = table.service(&to.service).zip(to.pool(&clusters)) else { return false };
     let format = ErrorFormat::from_headers(&head.headers);
 
-    match routed::with_request(caller, format, head, |request| routed::select_at(routes, parent, request)) {
+    match routed::with_request(caller, format, head, |request| routed::select_at(routes, &clusters, parent, request)) {
         Selection::Rule(route, index) => {
             let rule = &route.rules[index];
             let now = Instant::now();
 
             // Once the demoted versions serve, the container is as good as any other instance.
-            rule.supersedes(sibling.version.as_deref(), parent, now)
+            rule.supersedes(Deployment { label: sibling.version.as_deref(), time_ms: sibling.created_ms }, parent, now)
                 && !matches!(rule.serving(Some(parent), &clusters, now), Some(Serving::Demoted(_)))
         }
         Selection::Service | Selection::NoMatch => false,

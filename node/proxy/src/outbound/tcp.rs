@@ -30,6 +30,7 @@ use crate::outbound::detect::guard::Guard;
 use crate::outbound::mesh::Mesh;
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::resume::{self, PausedClient};
+use crate::outbound::routed::other_ports;
 use crate::outbound::tcp_delay::{Delayed, TcpFaults};
 use crate::outbound::waits::{self, Changes, Recovering, final_failure, pick_failure};
 use crate::outbound::{Caller, Context, Destination, Stage, select, session};
@@ -130,7 +131,12 @@ pub(super) async fn open_for(
 /// The endpoints for a TCP connection or a UDP flow.
 async fn endpoints_for(context: &Context, to: &Destination, protocol: Protocol) -> Result<Arc<Cluster>, Failure> {
     let cluster = context.state.discovery.cluster(to, protocol, |_| WaitLimits::default()).await?;
-    Ok(if protocol == Protocol::Udp { cluster } else { Arc::clone(cluster.for_connections(Instant::now())) })
+    let now = Instant::now();
+
+    let weighted =
+        if to.pin.is_none() { other_ports::weighted_versions(&context.state.discovery, &cluster, now) } else { None };
+    let cluster = weighted.unwrap_or(cluster);
+    Ok(if protocol == Protocol::Udp { cluster } else { Arc::clone(cluster.for_connections(now)) })
 }
 
 pub(super) struct OpenStream {
@@ -278,6 +284,16 @@ impl Opener {
         observer.on_attempt_failed(&endpoint, failure.code);
         // A speculative connection is charged at its first bytes.
         self.is_charged |= !self.is_speculative && may_be_charged(&failure);
+
+        // No data was sent, so the other versions can take the connection of the last instance that has stopped.
+        let is_refused = matches!(failure.code, ErrorCode::UpstreamConnect | ErrorCode::NotServedHere);
+        if is_refused
+            && matches!(cluster.versions(), Versions::Except(_))
+            && cluster.candidates().all(|entry| entry.endpoint().key == endpoint.key)
+            && let Ok(all) = self.to.cluster(&self.context.state.discovery.clusters.load(), self.protocol)
+        {
+            *cluster = Arc::clone(all.for_connections(Instant::now()));
+        }
 
         let failed = AttemptFailure {
             endpoint: &endpoint.key,

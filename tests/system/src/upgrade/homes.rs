@@ -165,7 +165,7 @@ pub(super) fn check(upgrade: &Upgrade<'_>) {
         wait_until(CONVERGENCE_TIMEOUT, &format!("node-{caller} lists the home and the held newcomer"), || {
             let endpoints = upgrade.mesh.json(caller, &["endpoints", GUARDED.service]);
             let is_listed_correctly = |endpoint: &serde_json::Value| {
-                let is_held = endpoint["labels"]["starling.mesh/held-tcp"] == "true";
+                let is_held = endpoint["labels"]["starling.mesh/held"] == "true";
                 if endpoint["node"] == newcomer { is_held } else { !is_held && endpoint["state"] == "ready" }
             };
             endpoints.as_array().is_some_and(|all| all.len() == 2 && all.iter().all(is_listed_correctly))

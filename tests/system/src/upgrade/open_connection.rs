@@ -33,7 +33,8 @@ impl OpenConnection {
     }
 
     pub(super) fn configure_server(node: &mut NodeConfig) {
-        node.service("cache", &format!("127.0.0.1:{PORT}")).protocol("tcp");
+        // Earlier releases do not know the key `replicated`, which `protocol` sets.
+        node.service("cache", &format!("127.0.0.1:{PORT}")).set("protocol", "tcp");
     }
 
     /// Opens the connection between two hosts.

@@ -20,9 +20,35 @@ enum Kind {
     /// A container with a named volume and the label `replicated`.
     Replica,
     Registered,
+    /// A registered program with `replicated`.
+    Stateless,
+    /// A container with a volume that has only an HTTP port.
+    Wiki,
+    /// A registered program that has only an HTTP port.
+    Web,
+    /// A container with a volume and a `detect` port.
+    Site,
 }
 
-use Kind::{Cache, Registered, Replica, Volume};
+use Kind::{Cache, Registered, Replica, Site, Stateless, Volume, Web, Wiki};
+
+impl Kind {
+    const fn is_container(self) -> bool {
+        !matches!(self, Registered | Stateless | Web)
+    }
+
+    const fn has_storage(self) -> bool {
+        !matches!(self, Cache | Web)
+    }
+
+    const fn protocol(self) -> Protocol {
+        match self {
+            Wiki | Web => Protocol::Http,
+            Site => Protocol::Detect,
+            _ => Protocol::Tcp,
+        }
+    }
+}
 
 struct Node {
     /// `None` while the node runs 0.4.0 or earlier. The other nodes refuse it, so they do not see it.
@@ -33,6 +59,8 @@ struct Node {
     is_up: bool,
     /// Nodes see each other if they are on the same side.
     side: u8,
+    /// The number of its key. A node with another one than its name's is an ephemeral host that has replaced an earlier one.
+    key: u8,
     declared: Declarations,
 }
 
@@ -48,7 +76,7 @@ fn db() -> ServiceName {
 }
 
 fn data(n: u8, kind: Kind) -> DataSet {
-    DataSet::of(&format!("n{n}"), None, |key| (key == CONTAINER_LABEL && kind != Registered).then_some("db-1"))
+    DataSet::of(&format!("n{n}"), None, |key| (key == CONTAINER_LABEL && kind.is_container()).then_some("db-1"))
 }
 
 impl Mesh {
@@ -69,8 +97,16 @@ impl Mesh {
     fn add_node(&mut self, n: u8) {
         let holds = Some(migrate::holds(Stored::Missing, false));
         let declared = Declarations::new();
-        let node =
-            Node { holds, instance: None, predates_agent: false, is_held: false, is_up: true, side: 0, declared };
+        let node = Node {
+            holds,
+            instance: None,
+            predates_agent: false,
+            is_held: false,
+            is_up: true,
+            side: 0,
+            key: n,
+            declared,
+        };
         self.nodes.insert(n, node);
     }
 
@@ -162,7 +198,8 @@ impl Mesh {
         let node = self.nodes.get_mut(&n).filter(|node| node.is_up)?;
         let situation = Situation {
             node: &format!("n{n}"),
-            this: endpoint("db", n).key.node,
+            this: endpoint("db", node.key).key.node,
+            is_ephemeral: node.key != n,
             services: &[(db(), instances.into())].into(),
             restarting: &|_| Vec::new(),
             may_return: &|_| false,
@@ -175,11 +212,12 @@ impl Mesh {
         let candidate = node.instance.map(|kind| Candidate {
             name: db().into(),
             data: data(n, kind),
-            has_storage: kind != Cache,
-            is_exempt: matches!(kind, Replica | Registered),
+            has_storage: kind.has_storage(),
+            is_exempt: matches!(kind, Replica | Stateless),
             predates_agent: node.predates_agent,
-            protocol: Protocol::Tcp,
-            has_connections: false,
+            protocol: kind.protocol(),
+            may_be_database: kind.protocol().may_be_opaque(),
+            has_connections: kind.protocol() == Protocol::Tcp,
         });
 
         let mut review = node.holds.as_mut()?.review(candidate.as_slice(), &situation);
@@ -198,13 +236,13 @@ impl Node {
     fn endpoint(&self, n: u8) -> Option<Endpoint> {
         let kind = self.instance?;
         let labels =
-            [(CONTAINER_LABEL, kind != Registered), (VOLUMES_LABEL, kind == Volume), (HELD_LABEL, self.is_held)];
+            [(CONTAINER_LABEL, kind.is_container()), (VOLUMES_LABEL, kind == Volume), (HELD_LABEL, self.is_held)];
         let home = self.holds.as_ref()?.stored.services.get(&db()).map_or_default(|home| home.record(&data(n, kind)));
 
         Some(Endpoint {
-            protocol: Protocol::Tcp,
+            protocol: kind.protocol(),
             labels: labels.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| (key, "true")).collect(),
-            home: v1::HomeRecord { has_storage: kind != Cache, ..home },
+            home: v1::HomeRecord { has_storage: kind.has_storage(), ..home },
             ..endpoint("db", n)
         })
     }
@@ -229,7 +267,7 @@ fn on(host: &str) -> Home {
 }
 
 #[test]
-fn first_instance_with_storage_keeps_the_connections() {
+fn first_instance_with_storage_keeps_the_calls() {
     for (first, second, serving) in [
         (Volume, Volume, vec![1]),
         (Volume, Cache, vec![1]),
@@ -239,8 +277,16 @@ fn first_instance_with_storage_keeps_the_connections() {
         (Replica, Volume, vec![1]),
         (Cache, Cache, vec![1, 2]),
         (Volume, Replica, vec![1, 2]),
-        (Volume, Registered, vec![1, 2]),
-        (Cache, Registered, vec![1, 2]),
+        (Volume, Registered, vec![1]),
+        (Cache, Registered, vec![1]),
+        (Registered, Registered, vec![1]),
+        (Stateless, Registered, vec![1]),
+        (Registered, Stateless, vec![1, 2]),
+        (Wiki, Wiki, vec![1]),
+        (Wiki, Web, vec![1]),
+        (Web, Wiki, vec![1]),
+        (Web, Web, vec![1, 2]),
+        (Registered, Web, vec![1, 2]),
     ] {
         assert_eq!(mesh_with(&[(1, first), (2, second)]).serving(), serving, "{first:?}, {second:?}");
     }
@@ -379,9 +425,12 @@ fn home_stays_while_a_registered_instance_is_down_or_another_one_runs() {
     assert!(mesh.serving().is_empty());
 
     mesh.boot(1);
-    mesh.start(2, Registered);
+    mesh.start(2, Stateless);
     mesh.stop(1);
     assert_eq!(mesh.serving(), [2]);
+
+    mesh.stop(2);
+    assert_eq!(mesh.serving(), [3]);
 }
 
 #[test]
@@ -405,6 +454,92 @@ fn deleted_declaration_revives_no_old_copy() {
 
     mesh.declare(None);
     mesh.boot(1);
+    assert_eq!(mesh.serving(), [2]);
+}
+
+#[test]
+fn deleted_declaration_holds_a_registered_copy_but_no_http_program() {
+    for (kind, serving) in [(Registered, vec![2]), (Web, vec![1, 2])] {
+        let mut mesh = mesh_with(&[(1, kind), (2, kind)]);
+        mesh.declare(Some(&on("n2")));
+
+        mesh.declare(None);
+        assert_eq!(mesh.serving(), serving, "{kind:?}");
+    }
+}
+
+#[test]
+fn deleted_anywhere_forgets_a_home_without_instances() {
+    let mut mesh = mesh_with(&[(1, Volume)]);
+    mesh.stop(1);
+    mesh.declare(Some(&Home::Anywhere));
+    mesh.declare(None);
+
+    mesh.start(2, Volume);
+    assert_eq!(mesh.serving(), [2]);
+}
+
+#[test]
+fn ephemeral_host_does_not_inherit_the_home_of_its_name() {
+    for (kind, serving) in [(Volume, vec![]), (Registered, vec![]), (Replica, vec![1])] {
+        let mut mesh = mesh_with(&[(1, kind)]);
+        mesh.add_node(1);
+        mesh.node(1).key = 7;
+
+        mesh.start(1, kind);
+        assert_eq!(mesh.serving(), serving, "{kind:?}");
+    }
+}
+
+/// A file of 0.5.0 in which `db` has a home with one member on `n1`.
+fn file_of_0_5(data: &str, held: &[&str], has_connections: bool) -> String {
+    let member = serde_json::json!({"node": "n1", "has_storage": true, "knows_homes": true});
+    let home = serde_json::json!({
+        "established": {data: member}, "held": held, "epoch": {"generation": 0, "since_ms": 500}, "knows_members": true,
+        "has_connections": has_connections,
+    });
+    serde_json::json!({"knows_homes": true, "services": {"db": home}}).to_string()
+}
+
+#[test]
+fn upgrade_from_0_5_keeps_what_has_served_and_what_was_held() {
+    let no_home = r#"{"knows_homes": true}"#.to_owned();
+    let held = ["containers/n2"];
+
+    for (first, second, file, serving) in [
+        (Registered, Registered, file_of_0_5("hosts", &[], true), vec![1, 2]),
+        (Wiki, Wiki, no_home.clone(), vec![1, 2]),
+        (Volume, Volume, no_home, vec![1, 2]),
+        (Site, Site, file_of_0_5("containers/n1", &held, false), vec![1, 2]),
+        (Site, Site, file_of_0_5("containers/n1", &held, true), vec![1]),
+        (Volume, Volume, file_of_0_5("containers/n1", &held, false), vec![1]),
+        (Registered, Volume, file_of_0_5("hosts", &held, true), vec![1]),
+    ] {
+        for order in [[1, 2, ENROLLER], [ENROLLER, 2, 1]] {
+            let mut mesh = Mesh::before_upgrade();
+            mesh.node(1).instance = Some(first);
+            mesh.node(2).instance = Some(second);
+
+            for n in order {
+                assert_eq!(mesh.boot_from(n, &file), n == 2 && !serving.contains(&2), "{n}: {second:?} {file}");
+            }
+            mesh.add_node(4);
+            mesh.start(4, second);
+            mesh.boot(2);
+            assert_eq!(mesh.serving(), serving, "{second:?} {file}");
+        }
+    }
+}
+
+#[test]
+fn upgraded_program_that_has_missed_a_move_is_held() {
+    let mut mesh = mesh_with(&[(2, Registered)]);
+    mesh.node(1).is_up = false;
+    mesh.declare(Some(&on("n2")));
+    mesh.declare(None);
+
+    mesh.node(1).instance = Some(Registered);
+    mesh.boot_from(1, &file_of_0_5("hosts", &[], true));
     assert_eq!(mesh.serving(), [2]);
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Instant;
 
-use starling_proto::version::{has_name, label_named, version_name};
+use starling_proto::version::{VersionScope, label_named, version_name};
 use starling_proto::{Endpoint, IndexMap, InstanceName, InstancePin, Port, VERSION_LABEL};
 
 use super::{Cluster, ClusterSummary};
@@ -20,8 +20,8 @@ const MAX_REMAINDERS: usize = 16;
 pub(super) struct Scope {
     port: Option<Port>,
     version: Option<Box<str>>,
-    /// The names of the versions that it leaves out.
-    excluded: Option<Box<[Box<str>]>>,
+    /// The versions that it leaves out.
+    excluded: Option<Box<[VersionScope<'static>]>>,
     pin: Option<InstancePin>,
     /// The endpoints that are held only for TCP count as held.
     is_for_connections: bool,
@@ -41,20 +41,17 @@ pub enum Versions<'v> {
     /// The instances of one version. Its label is accepted in place of its name.
     Only(&'v str),
     /// The instances that have none of these versions.
-    Except(&'v [Box<str>]),
+    Except(&'v [VersionScope<'v>]),
 }
 
 impl Versions<'_> {
     /// Whether the endpoint has one of the versions.
     #[must_use]
     pub fn contains(self, endpoint: &Endpoint) -> bool {
-        let has_version =
-            |name: &str| endpoint.labels.get(VERSION_LABEL).is_some_and(|label| label == name || has_name(label, name));
-
         match self {
             Self::All => true,
-            Self::Only(name) => has_version(name),
-            Self::Except(names) => !names.iter().any(|name| has_version(name)),
+            Self::Only(name) => VersionScope::whole(name).contains(endpoint.deployment()),
+            Self::Except(scopes) => !scopes.iter().any(|scope| scope.contains(endpoint.deployment())),
         }
     }
 }
@@ -191,13 +188,15 @@ impl Cluster {
             None => service,
         };
 
-        match &self.scope {
+        let subset = match &self.scope {
             Scope { version: Some(version), .. } => cluster.of_version(version, now).cloned(),
-            Scope { excluded: Some(names), .. } => cluster.without_versions(names.iter().map(|name| &**name), now),
+            Scope { excluded: Some(scopes), .. } => {
+                cluster.without_versions(scopes.iter().map(VersionScope::borrowed), now)
+            }
             Scope { pin: Some(pin), .. } => cluster.of_instance(pin, now).ok().cloned(),
-            Scope { is_for_connections: true, .. } => Some(Arc::clone(cluster.for_connections(now))),
             _ => Some(Arc::clone(cluster)),
-        }
+        }?;
+        Some(if self.scope.is_for_connections { Arc::clone(subset.for_connections(now)) } else { subset })
     }
 
     /// The endpoints whose label `version` [has this name](label_named). They share statistics, circuit breakers and retry budget with the service.
@@ -233,20 +232,23 @@ impl Cluster {
         versions.get(version)
     }
 
-    /// The endpoints that have none of the versions with these [names](version_name), including those without a version.
+    /// The endpoints that have none of these versions, including those without a version.
     #[must_use]
     pub fn without_versions<'n>(
         &self,
-        names: impl Iterator<Item = &'n str> + Clone,
+        scopes: impl Iterator<Item = VersionScope<'n>> + Clone,
         now: Instant,
     ) -> Option<Arc<Self>> {
         self.refresh_summary(now);
 
         let mut remainders = self.subsets.remainders.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_wanted =
-            |remainder: &&Arc<Self>| remainder.scope.excluded.iter().flatten().map(|name| &**name).eq(names.clone());
+        let is_wanted = |remainder: &&Arc<Self>| {
+            let excluded = remainder.scope.excluded.as_deref().unwrap_or_default();
+            excluded.len() == scopes.clone().count()
+                && excluded.iter().zip(scopes.clone()).all(|(own, wanted)| *own == wanted)
+        };
         let remainder = remainders.iter().find(is_wanted).cloned().unwrap_or_else(|| {
-            let remainder = Arc::new(self.remainder(names.map(Box::from).collect()));
+            let remainder = Arc::new(self.remainder(scopes.map(VersionScope::into_owned).collect()));
             remainders.truncate(MAX_REMAINDERS - 1);
             remainders.push(Arc::clone(&remainder));
             remainder
@@ -255,7 +257,7 @@ impl Cluster {
         (!remainder.entries.is_empty()).then_some(remainder)
     }
 
-    fn remainder(&self, excluded: Box<[Box<str>]>) -> Self {
+    fn remainder(&self, excluded: Box<[VersionScope<'static>]>) -> Self {
         let remains = |entry: &&Entry| Versions::Except(&excluded).contains(entry.endpoint());
         let entries = self.entries.iter().filter(remains).cloned().collect();
         self.subset(Scope { excluded: Some(excluded), ..self.scope.clone() }, entries)

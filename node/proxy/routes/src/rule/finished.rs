@@ -2,6 +2,7 @@
 //!
 //! The *winner* is the version that has all the weight. Each version with weight 0 is *demoted*, and gets requests only
 //! while no other instance is in service. All other versions are *preferred*, and are balanced as if there were no split.
+//! A [`DemotionLimit`] restricts the demotion of some versions to the instances that they had.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,13 +10,15 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use starling_balancing::{Availability, Cluster, Clusters};
 use starling_documents::Hash;
-use starling_proto::version::has_name;
+use starling_proto::version::{Deployment, VersionScope, has_name};
 use starling_proto::{Endpoint, Port, ServiceName};
 
 use super::{Backend, BackendCounts, Choice, ChoiceOptions, Rule};
 
 /// Start of the name that the backend for other versions has in a finished split.
 pub(super) const MARK_PREFIX: &str = "finished-";
+/// Start of the name of the backend that holds a [`DemotionLimit`].
+const LIMIT_PREFIX: &str = "until-";
 /// Refusals that are further apart than this belong to different stops of a program.
 const MAX_REFUSAL_GAP: Duration = Duration::from_secs(5);
 
@@ -27,6 +30,30 @@ pub fn finished_mark<'b>(backends: impl Iterator<Item = (&'b str, u32)>) -> Stri
     let weights: Vec<_> = backends.map(|(name, weight)| format!("{name}={weight}")).collect();
     let hash = Hash::of(weights.join(" ").as_bytes());
     format!("{MARK_PREFIX}{:016x}", u64::from_be_bytes(hash.prefix()))
+}
+
+/// The demoted versions whose later instances are not demoted.
+///
+/// A route holds it in the name of a second backend for other versions. 0.5.0 ignores that, but refuses unknown annotations.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DemotionLimit {
+    /// Unix time in milliseconds at which the split was finished.
+    pub until_ms: u64,
+    /// One bit for each backend, by its index.
+    pub backends: u16,
+}
+
+impl DemotionLimit {
+    /// The name of its backend.
+    #[must_use]
+    pub fn name(self) -> String {
+        format!("{LIMIT_PREFIX}{}-{:x}", self.until_ms, self.backends)
+    }
+
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        let (time, backends) = name.strip_prefix(LIMIT_PREFIX)?.split_once('-')?;
+        Some(Self { until_ms: time.parse().ok()?, backends: u16::from_str_radix(backends, 16).ok()? })
+    }
 }
 
 /// Whether an instance keeps the requests from the demoted versions. It does so even if it fails its health check, or
@@ -43,6 +70,7 @@ pub fn is_in_service(endpoint: &Endpoint) -> bool {
 pub(super) struct Finished {
     winner: usize,
     other_versions: usize,
+    limit: DemotionLimit,
     /// Counts each request for the backend of the version that has served it.
     counts: Arc<BackendCounts>,
     refusals: Mutex<Option<Refusals>>,
@@ -58,7 +86,7 @@ struct Refusals {
 /// The endpoints that get the requests of a finished split.
 #[derive(Debug)]
 pub enum Serving {
-    /// All endpoints, because no demoted version has an instance.
+    /// All endpoints, because none is demoted.
     All(Arc<Cluster>),
     /// The endpoints of the preferred versions, while a demoted one has an instance too.
     Preferred(Arc<Cluster>),
@@ -77,7 +105,7 @@ impl Serving {
 
 impl Finished {
     /// The state of `rule` once it is finished. `None` unless one version has all the weight, and failover is on.
-    pub(super) fn of(rule: &Rule) -> Option<Self> {
+    pub(super) fn of(rule: &Rule, limit: DemotionLimit) -> Option<Self> {
         let other_versions = rule.fallback()?;
         let mut weighted = rule.backends.iter().enumerate().filter(|(_, backend)| rule.share(backend) > 0.0);
         let (Some((winner, backend)), None) = (weighted.next(), weighted.next()) else { return None };
@@ -91,7 +119,7 @@ impl Finished {
         let versions = rule.backends.iter().filter(|backend| backend.is_service && !backend.is_standby);
         let versions = versions.map(|backend| (backend.service.clone(), Arc::clone(&backend.counts))).collect();
         let counts = backend.counts.by_version(versions, Arc::clone(&rule.backends[other_versions].counts));
-        Some(Self { winner, other_versions, counts: Arc::new(counts), refusals: Mutex::default() })
+        Some(Self { winner, other_versions, limit, counts: Arc::new(counts), refusals: Mutex::default() })
     }
 }
 
@@ -109,21 +137,41 @@ impl Rule {
         self.winner().and_then(|winner| winner.version_label(parent)).is_some_and(|name| has_name(label, name))
     }
 
-    /// The names of the versions of `parent` that are demoted. There are none unless the split is finished.
-    pub fn demoted_versions<'r>(&'r self, parent: &'r ServiceName) -> impl Iterator<Item = &'r str> + Clone {
-        let backends = if self.finished.is_some() { &self.backends[..] } else { &[] };
-        let winner = self.winner().map(|winner| &winner.service);
-
-        let is_loser = move |backend: &&Backend| {
-            backend.weight == 0 && backend.is_service && !backend.is_standby && Some(&backend.service) != winner
-        };
-        backends.iter().filter(is_loser).filter_map(|backend| backend.version_label(parent))
+    /// The limit of the demotions, if the split is finished.
+    #[must_use]
+    pub fn demotion_limit(&self) -> Option<DemotionLimit> {
+        self.finished.as_ref().map(|finished| finished.limit)
     }
 
-    /// Whether the version of `parent` with this label is demoted.
+    /// The instances of `parent` that have weight 0. A finished split demotes them, and another one bans them.
+    pub fn unweighted_versions<'r>(
+        &'r self,
+        parent: &'r ServiceName,
+    ) -> impl Iterator<Item = VersionScope<'r>> + Clone {
+        let limit = self.demotion_limit().unwrap_or_default();
+
+        self.backends.iter().enumerate().filter_map(move |(index, backend)| {
+            let is_weighted = |other: &Backend| other.weight > 0 && other.service == backend.service;
+            if backend.weight > 0 || !backend.is_service || backend.is_standby || self.backends.iter().any(is_weighted)
+            {
+                return None;
+            }
+
+            let is_limited = u32::from(limit.backends) & (1 << index) != 0;
+            let until_ms = if is_limited { limit.until_ms } else { u64::MAX };
+            Some(VersionScope { name: backend.version_label(parent)?.into(), until_ms })
+        })
+    }
+
+    /// The demoted instances of `parent`. There are none unless the split is finished.
+    pub fn demoted_versions<'r>(&'r self, parent: &'r ServiceName) -> impl Iterator<Item = VersionScope<'r>> + Clone {
+        self.finished.iter().flat_map(move |_| self.unweighted_versions(parent))
+    }
+
+    /// Whether an instance of `parent` is demoted.
     #[must_use]
-    pub fn demotes(&self, parent: &ServiceName, label: Option<&str>) -> bool {
-        label.is_some_and(|label| self.demoted_versions(parent).any(|name| has_name(label, name)))
+    pub fn demotes(&self, parent: &ServiceName, deployment: Deployment<'_>) -> bool {
+        self.demoted_versions(parent).any(|scope| scope.contains(deployment))
     }
 
     /// The endpoints that get the requests now. `None` if the split is not finished, or `parent` has no instance.
@@ -131,31 +179,33 @@ impl Rule {
     #[must_use]
     pub fn serving(&self, parent: Option<&Arc<Cluster>>, clusters: &Clusters, now: Instant) -> Option<Serving> {
         let service = parent?.service();
-        let all = self.all_versions(service, clusters)?;
+        let all = self.all_versions(parent?, clusters)?;
 
         let demoted = self.demoted_versions(service);
-        if !demoted.clone().any(|name| all.of_version(name, now).is_some()) {
+        if !demoted.clone().any(|scope| all.of_version(&scope.name, now).is_some()) {
             return Some(Serving::All(Arc::clone(all)));
         }
 
         let has_instance =
             |cluster: &Arc<Cluster>| cluster.entries().iter().any(|entry| is_in_service(entry.endpoint()));
         Some(match all.without_versions(demoted, now).filter(has_instance) {
+            Some(preferred) if preferred.entries().len() == all.entries().len() => Serving::All(Arc::clone(all)),
             Some(preferred) => Serving::Preferred(preferred),
             None => Serving::Demoted(Arc::clone(all)),
         })
     }
 
-    /// The endpoints of `parent` at the port of the winner.
+    /// The endpoints of the called service at the port of the winner, or else at the called port.
     #[inline]
-    fn all_versions<'c>(&self, parent: &ServiceName, clusters: &'c Clusters) -> Option<&'c Arc<Cluster>> {
+    fn all_versions<'c>(&self, called: &Cluster, clusters: &'c Clusters) -> Option<&'c Arc<Cluster>> {
         let winner = self.winner()?;
+        let parent = called.service();
 
         // A backend that stands for a service of its own is no version.
         if winner.version_label(parent).is_none() || clusters.cluster(&winner.service).is_some() {
             return None;
         }
-        Some(clusters.cluster(parent)?.for_port(Port::tcp(winner.port.unwrap_or(0))))
+        Some(clusters.cluster(parent)?.for_port(Port::tcp(winner.port_for(called))))
     }
 
     /// Whether this choice leads to the demoted versions.
@@ -177,7 +227,7 @@ impl Rule {
     /// The first demoted version of `parent` that can serve, whatever the state of the others.
     pub fn choose_demoted(
         &self,
-        parent: &ServiceName,
+        parent: &Cluster,
         clusters: &Clusters,
         is_unreachable: impl Fn(&Endpoint) -> bool,
         now: Instant,
@@ -185,7 +235,7 @@ impl Rule {
         let index = self.finished.as_ref()?.other_versions;
         let all = self.all_versions(parent, clusters)?;
 
-        let mut demoted = self.demoted_versions(parent).filter_map(|name| all.of_version(name, now));
+        let mut demoted = self.demoted_versions(parent.service()).filter_map(|scope| all.of_version(&scope.name, now));
         let cluster = demoted.find(|cluster| cluster.availability(&is_unreachable, now) == Availability::Usable)?;
         Some(Choice {
             index,

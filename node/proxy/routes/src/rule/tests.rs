@@ -3,6 +3,7 @@ mod finished;
 use serde_json::{Value, json};
 use starling_balancing::Outcome;
 use starling_proto::testing::endpoint;
+use starling_proto::version::Deployment;
 
 use super::*;
 use crate::Route;
@@ -92,6 +93,10 @@ fn count(chosen: &[usize], index: usize) -> usize {
 }
 
 /// Nodes of all versions must agree on these.
+fn deployment(label: Option<&str>) -> Deployment<'_> {
+    Deployment { label, time_ms: 0 }
+}
+
 #[test]
 fn sticky_choice_is_that_of_the_specified_hash() {
     let mesh = Mesh::new(&["v1", "v2"]);
@@ -327,11 +332,15 @@ fn split_supersedes_a_version_that_it_has_retired_or_that_has_a_weighted_rival()
     ] {
         let mesh = Mesh::new(running);
         let orders = mesh.clusters.cluster(&service("orders")).unwrap();
-        assert_eq!(route.rules[0].supersedes(Some("v1"), orders, mesh.now), expected, "{running:?} {route:?}");
+        assert_eq!(
+            route.rules[0].supersedes(deployment(Some("v1")), orders, mesh.now),
+            expected,
+            "{running:?} {route:?}"
+        );
     }
 
     // A rule for testers is no split.
     let mesh = Mesh::new(&["v1", "v2"]);
     let orders = mesh.clusters.cluster(&service("orders")).unwrap();
-    assert!(!split(&[1], &[]).rules[0].supersedes(Some("v2"), orders, mesh.now));
+    assert!(!split(&[1], &[]).rules[0].supersedes(deployment(Some("v2")), orders, mesh.now));
 }

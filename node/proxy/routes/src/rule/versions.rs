@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use starling_balancing::{Availability, Cluster, Clusters, Entry};
-use starling_proto::version::version_name;
+use starling_proto::version::{Deployment, VersionScope, version_name};
 
 use super::{Backend, Choice, ChoiceOptions, Rule};
 
@@ -32,7 +32,7 @@ impl Rule {
         self.fallback()?;
 
         let parent = parent?;
-        parent.without_versions(self.named_versions(parent), now)
+        parent.without_versions(self.named_versions(parent).map(VersionScope::whole), now)
     }
 
     /// The endpoints of the backend with this index.
@@ -55,18 +55,18 @@ impl Rule {
         }
     }
 
-    /// Whether this is a split that has retired the version with this label, or gives weight to another one that has instances.
-    /// A finished split supersedes only the versions that it demotes.
+    /// Whether this is a split that has retired the version of an instance, or gives weight to another one that has instances.
+    /// A finished split supersedes only the instances that it demotes.
     #[must_use]
-    pub fn supersedes(&self, label: Option<&str>, parent: &Arc<Cluster>, now: Instant) -> bool {
+    pub fn supersedes(&self, deployment: Deployment<'_>, parent: &Arc<Cluster>, now: Instant) -> bool {
         if self.winner().is_some() {
-            return self.demotes(parent.service(), label);
+            return self.demotes(parent.service(), deployment);
         }
         if self.other_versions.is_none() && self.named_versions(parent).count() < 2 {
             return false;
         }
 
-        let own = label.map(version_name);
+        let own = deployment.label.map(version_name);
         let versions = self.backends.iter().filter_map(|backend| Some((version_of(backend, parent)?, backend.weight)));
         let own_weight = versions.clone().filter(|(name, _)| Some(*name) == own.as_deref()).map(|(_, weight)| weight);
         let mut others = versions.filter(|(name, weight)| *weight > 0 && Some(*name) != own.as_deref());

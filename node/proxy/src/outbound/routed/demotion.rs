@@ -5,7 +5,7 @@ use std::time::Instant;
 use starling_balancing::recovery::limits;
 use starling_http::RequestHead;
 use starling_proto::departure::RETURN_TIMEOUT;
-use starling_proto::{Endpoint, ErrorCode, VERSION_LABEL};
+use starling_proto::{Endpoint, ErrorCode};
 use starling_routes::Choice;
 
 use super::RoutedRequest;
@@ -15,7 +15,7 @@ impl RoutedRequest<'_> {
     pub(super) async fn wait_for_preferred(&self, mut choice: Choice, head: &RequestHead) -> Choice {
         let discovery = &self.call.context.state.discovery;
         let parent = &self.call.to.service;
-        let is_preferred = |endpoint: &Endpoint| !self.rule.demotes(parent, endpoint.labels.get(VERSION_LABEL));
+        let is_preferred = |endpoint: &Endpoint| !self.rule.demotes(parent, endpoint.deployment());
 
         let mut services = discovery.subscribe();
         loop {
@@ -47,8 +47,7 @@ impl RoutedRequest<'_> {
         let now = Instant::now();
         let is_unreachable =
             |endpoint: &Endpoint| self.call.context.pool.status(&endpoint.spiffe, now).is_unreachable();
-        let demoted =
-            self.rule.choose_demoted(&self.call.to.service, &discovery.clusters.load(), is_unreachable, now)?;
+        let demoted = self.rule.choose_demoted(&preferred.cluster, &discovery.clusters.load(), is_unreachable, now)?;
 
         let until = self.limit_wait(self.rule.on_refusal(now)? + RETURN_TIMEOUT, head);
         if now >= until {

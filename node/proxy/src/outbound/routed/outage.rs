@@ -26,7 +26,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, head: &Request
     let awaited = || {
         let table = state.discovery.routes.load();
         let clusters = state.discovery.clusters.load();
-        let selection = super::select(call, table.service(&call.to.service), call.to.pool(&clusters), head);
+        let selection = super::select(call, table.service(&call.to.service), &clusters, call.to.pool(&clusters), head);
 
         let (endpoint, settings) = match selection {
             Selection::NoMatch => return None,
@@ -46,7 +46,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, head: &Request
 
 /// An endpoint of a backend that may return, unless another backend could serve.
 fn awaited_backend(call: &Call<'_>, rule: &Rule) -> Option<Endpoint> {
-    let demoted: Vec<_> = rule.demoted_versions(&call.to.service).map(Box::from).collect();
+    let demoted: Vec<_> = rule.demoted_versions(&call.to.service).collect();
     let mut awaited = None;
 
     for backend in rule.backends.iter().filter(|backend| backend.weight > 0 && call.may_use(backend)) {
@@ -74,7 +74,8 @@ fn awaited_backend(call: &Call<'_>, rule: &Rule) -> Option<Endpoint> {
     // A demoted version takes the place of one that was stopped, but not of one that may only be cut off.
     let is_stopped = awaited.as_ref().is_some_and(|endpoint| endpoint.is_draining() && !endpoint.is_restarting());
     let clusters = call.context.state.discovery.clusters.load();
-    if is_stopped && rule.choose_demoted(&call.to.service, &clusters, is_unreachable, now).is_some() {
+    let demoted = || rule.choose_demoted(call.to.pool(&clusters)?, &clusters, is_unreachable, now);
+    if is_stopped && demoted().is_some() {
         return None;
     }
     if rule.fallback().is_none() || rule.winner().is_some() {

@@ -67,6 +67,28 @@ fn loser_serves_only_while_no_other_instance_is_in_service() {
 }
 
 #[test]
+fn limited_demotion_covers_only_the_instances_until_its_time() {
+    let mark = finished_mark([("orders-v1", 0), ("orders-v2", 100)].into_iter());
+    let mut backends = backends(&[0, 100]);
+    for name in [&*mark, "until-2000-1"] {
+        backends.push(json!({ "group": "starling.mesh", "kind": "OtherVersions", "name": name, "weight": 0 }));
+    }
+    let limited = read(&body(&json!([{ "backendRefs": backends }]), &[])).unwrap();
+    assert_eq!((&limited.warnings[..], limited.rules[0].backends.len()), (&[][..], 3));
+
+    let mut mesh = Mesh::new(&[]);
+    let deployed = |n, deployed_ms| Endpoint { deployed_ms, ..instance(n, "v1") };
+    mesh.set_endpoints(vec![deployed(1, 0), deployed(2, 2_000), deployed(3, 2_001), instance(4, "v2")]);
+
+    for (route, expected) in [(limited, &["n3", "n4"][..]), (finished(), &["n4"])] {
+        let choice = mesh.try_choose(&route, |_| {}).unwrap();
+        let mut nodes: Vec<_> = choice.cluster.entries().iter().map(|entry| entry.endpoint().spiffe.node()).collect();
+        nodes.sort_unstable();
+        assert_eq!(nodes, expected);
+    }
+}
+
+#[test]
 fn loser_gets_no_request_that_the_winner_has_failed() {
     let route = finished();
     let mesh = Mesh::new(&["v1", "v2"]);
@@ -116,7 +138,7 @@ fn only_the_loser_is_superseded() {
 
     let labels = [Some("v1"), Some("v2"), Some("v3"), None];
     assert_eq!(
-        labels.map(|label| finished().rules[0].supersedes(label, orders, mesh.now)),
+        labels.map(|label| finished().rules[0].supersedes(deployment(label), orders, mesh.now)),
         [true, false, false, false]
     );
 }

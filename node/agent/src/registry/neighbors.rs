@@ -1,0 +1,138 @@
+//! Finds the containers that would use a held copy on their host (decision 113). No I/O.
+//!
+//! A held copy still serves the calls to its Compose name. Requests that reach its callers through the mesh would thus write
+//! to the wrong data, so those callers are held too.
+
+use std::collections::BTreeSet;
+
+use starling_containers::Container;
+use starling_proto::{PUBLIC_LABEL, ServiceName};
+
+use super::instance::Instance;
+
+/// The networks that all containers get by default. They have no DNS names, so sharing one says nothing.
+const DEFAULT_NETWORKS: [&str; 2] = ["bridge", "podman"];
+
+/// The position of a container among those of its host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Neighborhood {
+    /// The Compose project and service.
+    compose: Option<(String, String)>,
+    /// The Compose services in `depends_on`.
+    dependencies: BTreeSet<String>,
+    networks: BTreeSet<String>,
+}
+
+impl Neighborhood {
+    pub(crate) fn of(container: &Container) -> Self {
+        let networks = container.networks.iter().filter(|network| !network.is_isolated);
+        let networks = networks.filter(|network| !DEFAULT_NETWORKS.contains(&network.name.as_str()));
+
+        Self {
+            compose: container.compose_service().map(|(project, name)| (project.to_owned(), name.to_owned())),
+            dependencies: container.dependencies().map(str::to_owned).collect(),
+            networks: networks.map(|network| network.name.clone()).collect(),
+        }
+    }
+
+    fn shares_project_with(&self, other: &Self) -> bool {
+        self.compose.as_ref().zip(other.compose.as_ref()).is_some_and(|((own, _), (other, _))| own == other)
+    }
+
+    fn depends_on(&self, other: &Self) -> bool {
+        self.shares_project_with(other)
+            && other.compose.as_ref().is_some_and(|(_, name)| self.dependencies.contains(name))
+    }
+}
+
+/// A container with the facts that decide whether it uses another one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Neighbor<'n> {
+    pub(crate) service: &'n ServiceName,
+    pub(crate) position: &'n Neighborhood,
+    pub(crate) is_public: bool,
+    pub(crate) has_storage: bool,
+    /// Its service gets TCP connections that are not HTTP.
+    pub(crate) has_connections: bool,
+}
+
+impl<'n> Neighbor<'n> {
+    /// `None` unless the instance is a container.
+    pub(super) fn of(instance: &'n Instance, has_connections: bool) -> Option<Self> {
+        Some(Self {
+            service: &instance.service,
+            position: instance.neighborhood.as_ref()?,
+            is_public: instance.labels.contains_key(PUBLIC_LABEL),
+            has_storage: instance.has_storage,
+            has_connections,
+        })
+    }
+
+    /// Whether this container may call `copy` at its address or Compose name.
+    pub(crate) fn may_use(&self, copy: &Self) -> bool {
+        if self.service == copy.service || self.position.networks.is_disjoint(&copy.position.networks) {
+            return false;
+        }
+        if self.position.depends_on(copy.position) {
+            return true;
+        }
+
+        // A held web container must not take the real database with it.
+        let is_database = self.has_storage && self.has_connections && !self.is_public;
+        if is_database || copy.position.depends_on(self.position) {
+            return false;
+        }
+
+        // Sites of different projects share a network only with their reverse proxy, and do not call each other.
+        self.position.shares_project_with(copy.position) || copy.has_connections
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Case {
+        service: ServiceName,
+        position: Neighborhood,
+        is_database: bool,
+    }
+
+    /// `name` is `PROJECT/SERVICE`. The services `db` and `cache` have a volume and get TCP connections.
+    fn container(name: &str, network: &str, dependencies: &[&str]) -> Case {
+        let (project, name) = name.split_once('/').unwrap();
+        let position = Neighborhood {
+            compose: Some((project.to_owned(), name.to_owned())),
+            dependencies: dependencies.iter().map(|name| (*name).to_owned()).collect(),
+            networks: [network.to_owned()].into(),
+        };
+        let service = format!("{name}.{project}").parse().unwrap();
+        Case { service, position, is_database: ["db", "cache"].contains(&name) }
+    }
+
+    fn neighbor(case: &Case) -> Neighbor<'_> {
+        let Case { service, position, is_database } = case;
+        Neighbor { service, position, is_public: false, has_storage: *is_database, has_connections: *is_database }
+    }
+
+    #[test]
+    fn only_possible_callers_of_a_copy_are_held_with_it() {
+        let db = || container("shop/db", "shop", &[]);
+
+        for (caller, copy, expected) in [
+            (container("shop/web", "shop", &["db"]), db(), true),
+            (container("shop/nginx", "shop", &["web"]), db(), true),
+            (container("shop/nginx", "front", &[]), db(), false),
+            (container("blog/web", "shop", &[]), db(), true),
+            (container("shop/cache", "shop", &[]), db(), false),
+            (container("shop/cache", "shop", &["db"]), db(), true),
+            (db(), container("shop/web", "shop", &[]), false),
+            (container("shop/api", "shop", &[]), container("shop/web", "shop", &["api"]), false),
+            (container("shop/api", "shop", &[]), container("shop/wiki", "shop", &[]), true),
+            (container("blog/web", "proxy", &[]), container("shop/web", "proxy", &[]), false),
+            (db(), db(), false),
+        ] {
+            assert_eq!(neighbor(&caller).may_use(&neighbor(&copy)), expected, "{} {}", caller.service, copy.service);
+        }
+    }
+}
