@@ -99,7 +99,7 @@ def test_replicated_stores_share_their_calls(mesh):
     assert "ring.shop" not in undeclared(b.host)
 
 
-def test_cache_with_only_an_anonymous_volume_moves_freely(mesh):
+def test_cache_with_an_anonymous_volume_needs_a_command_after_its_move(mesh):
     a, b = mesh.engines
 
     def compose(engine, text, *arguments):
@@ -116,6 +116,8 @@ def test_cache_with_only_an_anonymous_volume_moves_freely(mesh):
 
     compose(a, "recreated", "down")
     compose(b, "moved", "up", "--detach")
+    until("check names the hold", lambda: "which is down; b is held" in "".join(problems(a.host, "cache.blog")))
+    declare(mesh, "cache.blog", "b")
     expect(a, "cache.blog.mesh", "moved")
     assert not problems(a.host, "cache.blog")
 
@@ -189,22 +191,51 @@ def test_copy_that_was_stopped_at_the_declaration_is_shut_without_the_agent(mesh
     until("the port is open again", is_published)
 
 
-def test_http_api_with_a_log_volume_stays_balanced_also_after_its_first_host_is_lost(mesh):
+def start_site(engine, name, *options, **labels):
+    script = f"mkdir /www; echo {engine.host.name} >/www/index.html; exec httpd -f -p 8080 -h /www"
+    engine.start_service(f"{name}.shop", ENABLED | labels, NETWORK, "--expose=8080", "--stop-timeout=0", *options, script=script)
+
+
+def responders(engine, service):
+    return set(engine.run("exec", CLIENT, "sh", "-c", f"for i in $(seq 20); do wget -q -O - http://{service}.mesh:8080/; done").split())
+
+
+def remove_stores(engine):
+    """A held copy of an earlier test would hold the sites beside it."""
+    names = engine.run("ps", "--all", "--format={{.Names}}").split()
+    if stores := [name for name in names if name != CLIENT]:
+        engine.remove(*stores)
+
+
+def test_site_beside_a_held_copy_gets_no_calls_until_the_copy_is_removed(mesh):
     a, b = mesh.engines
+    for engine in a, b:
+        remove_stores(engine)
+        start_site(engine, "web")
+    start_store(a, "orders")
+    expect(b, "orders.shop.mesh", "a")
+    until("both sites serve", lambda: responders(b, "web.shop") == {"a", "b"}, CommandFailed)
 
-    def responders():
-        return set(b.run("exec", CLIENT, "sh", "-c", "for i in $(seq 20); do wget -q -O - http://api.shop.mesh:8080/; done").split())
+    # A declaration of the site itself does not release it.
+    declare(mesh, "web.shop", "--anywhere")
+    start_store(b, "orders")
+    until("check names the site", lambda: "the containers of web.shop beside it get no mesh calls" in "".join(problems(a.host, "orders.shop")))
+    assert responders(a, "web.shop") | responders(b, "web.shop") == {"a"}
+    assert b.get(CLIENT, "http://web:8080/").strip() == "b"
 
-    for count, engine in enumerate(mesh.engines, start=1):
-        script = f"mkdir /www; echo {engine.host.name} >/www/index.html; exec httpd -f -p 8080 -h /www"
-        engine.start_service("api.shop", ENABLED, NETWORK, "--expose=8080", "--volume=logs:/logs", script=script)
-        wait_for_instances(mesh, "api.shop", count)
+    b.remove("shop-orders-1")
+    until("both sites serve again", lambda: responders(b, "web.shop") == {"a", "b"}, CommandFailed)
 
-    until("both instances serve", lambda: responders() == {"a", "b"}, CommandFailed)
-    assert problems(a.host, "api.shop") + problems(b.host, "api.shop") == []
-    assert "api.shop" not in undeclared(b.host)
 
-    with a.host.disconnected():
-        b.host.wait_for_endpoints("api.shop", 1)
-        assert responders() == {"b"}
-        assert not problems(b.host, "api.shop")
+def test_second_http_store_gets_no_request_until_it_is_replicated(mesh):
+    a, b = mesh.engines
+    start_site(a, "wiki", "--volume=pages:/pages")
+    wait_for_instances(mesh, "wiki.shop", 1)
+
+    start_site(b, "wiki", "--volume=pages:/pages")
+    until("check names the label", lambda: any("starling.replicated=true" in finding["hint"] for finding in a.host.findings("databases")))
+    assert responders(b, "wiki.shop") == {"a"}
+
+    b.remove("shop-wiki-1")
+    start_site(b, "wiki", "--volume=pages:/pages", replicated="true")
+    until("both instances serve", lambda: responders(b, "wiki.shop") == {"a", "b"}, CommandFailed)

@@ -209,6 +209,7 @@ def test_health_check_of_the_engine_decides_readiness(mesh):
         engine.host.attempt("podman", "healthcheck", "run", "slow")
     until("it has failed its check", lambda: instances(mesh["a"], "slow.shop") == {"slow-a": "unhealthy"})
     assert "HEALTHCHECK" in mesh["a"].run("starling", "why", "slow.shop")
+    until("it serves as the only instance", lambda: engine.run("exec", "slow", "wget", "-q", "-O", "/dev/null", "http://slow.shop.mesh:8080/") == "", CommandFailed)
 
     engine.run("exec", "slow", "touch", "/ready")
     if engine.program == "podman":

@@ -50,8 +50,8 @@ def test_site_is_served_over_https_on_both_hosts(mesh):
         engine.host.write("/etc/starling/conf.d/ingress.toml", (EXAMPLE / "ingress.toml").read_text() + mesh.pebble.keys_for(engine.host))
         engine.host.run("starling", "reload")
 
-    compose(a, "up", "--detach")
-    compose(b, "up", "--detach", "--no-deps", "wordpress")
+    compose(a, "--profile=database", "up", "--detach")
+    compose(b, "up", "--detach")
     until("the installer responds", lambda: "weblog_title" in mesh.pebble.curl(b.host, f"{SITE}/wp-admin/install.php?step=1").stdout)
     until("it is installed", lambda: "wp-login.php" in mesh.pebble.curl(b.host, f"{SITE}/wp-admin/install.php?step=2", "--data", INSTALLATION).stdout)
 

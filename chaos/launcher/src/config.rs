@@ -156,7 +156,7 @@ impl ServiceConfig {
         self.set("port", i64::from(port))
     }
 
-    /// Sets the protocol, such as `http` or `tcp`.
+    /// Sets the protocol, such as `http` or `tcp`. The instances of a TCP service count as replicated.
     pub fn protocol(&mut self, protocol: &str) -> &mut Self {
         if matches!(protocol, "tcp" | "detect") {
             self.set("replicated", true);

@@ -368,6 +368,12 @@ impl Containers {
         let workload = self.workloads.get(key)?;
         let mut instance = workload.instance.clone()?;
         instance.predates_agent = workload.container.started < self.since;
+
+        let project = workload.container.compose_service().and_then(|(name, _)| self.inventory.projects.get(name));
+        if let Some((neighborhood, project)) = instance.neighborhood.as_mut().zip(project) {
+            neighborhood.is_second_name = releases::is_second_name(&workload.container, &workload.service, project);
+        }
+
         if instance.readiness == Readiness::Ready && self.starting.time_of(key).is_some() {
             instance.readiness = Readiness::Starting;
         }

@@ -425,11 +425,11 @@ mod tests {
     }
 
     #[test]
-    fn only_claims_beside_a_tcp_or_detect_port_count_as_storage() {
+    fn claims_count_as_storage_at_any_port() {
         for (claims, port_name, has_data) in [
             (json!([{}]), "tcp", true),
             (json!([{}]), "client", true),
-            (json!([{}]), "http", false),
+            (json!([{}]), "http", true),
             (Value::Null, "redis", false),
         ] {
             let mut manifests = manifests("orders");

@@ -79,7 +79,8 @@ async fn fixed_limit_applies_to_tcp_connections() {
         let _ = stream.read(&mut [0]).await;
     })
     .await;
-    let (_mesh, [_one, _two, web]) = trio([greets.address; 2], "protocol = \"tcp\"\nlimit = 1\n", "").await;
+    let (_mesh, [_one, _two, web]) =
+        trio([greets.address; 2], "protocol = \"tcp\"\nreplicated = true\nlimit = 1\n", "").await;
     let greeting = async || {
         let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
         let mut bytes = [0; 5];

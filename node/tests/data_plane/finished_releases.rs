@@ -253,20 +253,6 @@ async fn earlier_loser_serves_if_all_other_versions_stop_during_a_release() {
 }
 
 #[tokio::test]
-async fn split_warns_of_a_port_that_it_does_not_cover() {
-    let (mesh, [_one, _two, web]) = fixed_versions("").await;
-    let warning = "all versions of orders get calls at port 9090";
-    assert!(!mesh.signed(&web, "split orders v2=100%").await.succeeds().stderr.contains(warning));
-
-    let address = Backend::fixed("v3").await.address;
-    let settings = format!("labels = {{ version = 'v3' }}\nports.api = {{ address = '{address}', port = 9090 }}\n");
-    let _three = mesh.node("orders-3").offers("orders", closed_port()).with(&settings).start();
-    eventually("v3 is listed", || web.endpoints("orders").len() >= 3).await;
-
-    assert!(mesh.signed(&web, "split orders v2=100% --finish").await.succeeds().stderr.contains(warning));
-}
-
-#[tokio::test]
 async fn command_that_would_drop_a_deployed_version_changes_nothing() {
     let (mesh, [_one, _two, web]) = fixed_versions("").await;
     mesh.signed(&web, "split orders v2=100% --finish").await.succeeds();

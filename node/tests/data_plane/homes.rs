@@ -281,8 +281,8 @@ async fn other_name_of_an_excluded_port_is_refused_until_it_has_its_own_home() {
     let mesh = TestMesh::new();
     let web = mesh.node("web-1").with_listener("reports").start();
     let address = Backend::echo("old").await.address;
-    let old = mesh.node("old").offers_data("db", address, "tcp").offers_data("reports", address, "tcp").start();
-    let _new = mesh.node("new").offers_data("db", Backend::echo("new").await.address, "tcp").start();
+    let old = mesh.node("old").offers_protocol("db", address, "tcp").offers_data("reports", address, "tcp").start();
+    let _new = mesh.node("new").offers_protocol("db", Backend::echo("new").await.address, "tcp").start();
     web.wait_for_endpoints("db", 2).await;
     let (_dialer, connection) = dial(&mesh.tls("peer-1", &["web"]), old.quic()).await;
     let connection = connection.unwrap();
@@ -299,8 +299,9 @@ async fn other_name_of_an_excluded_port_is_refused_until_it_has_its_own_home() {
 async fn old_host_learns_the_declaration_before_it_serves_its_own_callers() {
     let mesh = TestMesh::new();
     let web = start_caller(&mesh);
-    let old = mesh.node("old").offers_data("db", Backend::echo("old").await.address, "tcp").with_listener("db").start();
-    let _new = mesh.node("new").offers_data("db", Backend::echo("new").await.address, "tcp").start();
+    let old =
+        mesh.node("old").offers_protocol("db", Backend::echo("old").await.address, "tcp").with_listener("db").start();
+    let _new = mesh.node("new").offers_protocol("db", Backend::echo("new").await.address, "tcp").start();
     web.wait_for_endpoints("db", 2).await;
     old.wait_for_endpoints("db", 2).await;
 

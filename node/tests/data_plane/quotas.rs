@@ -206,7 +206,7 @@ async fn request_is_charged_once_however_often_the_mesh_retries_it() {
 #[tokio::test]
 async fn connection_is_charged_once_if_an_instance_does_not_accept_it() {
     let open = Backend::echo("hello").await.address;
-    let (mesh, [one, two, web]) = trio([closed_port(), open], "protocol = \"tcp\"\n", "").await;
+    let (mesh, [one, two, web]) = trio([closed_port(), open], "protocol = \"tcp\"\nreplicated = true\n", "").await;
     apply(&mesh, &[&one, &two], &monthly(1_000)).await;
 
     let mut connections = Vec::new();

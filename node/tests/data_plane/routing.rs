@@ -282,7 +282,8 @@ async fn session_stays_at_the_endpoint_that_set_its_cookie() {
 #[tokio::test]
 async fn tcp_connections_of_one_caller_reach_one_endpoint() {
     let programs = [Backend::echo("1").await.address, Backend::echo("2").await.address];
-    let (_mesh, [_one, _two, web]) = trio(programs, "protocol = \"tcp\"\nsplit_by = \"caller\"\n", "").await;
+    let (_mesh, [_one, _two, web]) =
+        trio(programs, "protocol = \"tcp\"\nreplicated = true\nsplit_by = \"caller\"\n", "").await;
     let (mut greetings, mut open) = (BTreeSet::new(), Vec::new());
     for _ in 0..20 {
         let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();

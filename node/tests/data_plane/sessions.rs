@@ -128,7 +128,8 @@ async fn session_keeps_its_endpoint_if_all_agents_restart_together() {
 #[tokio::test]
 async fn tcp_caller_keeps_its_endpoint_while_the_agent_restarts() {
     let programs = [Backend::echo("1").await.address, Backend::echo("2").await.address];
-    let (_mesh, [one, two, web]) = trio(programs, "protocol = \"tcp\"\nsplit_by = \"caller\"\n", "").await;
+    let (_mesh, [one, two, web]) =
+        trio(programs, "protocol = \"tcp\"\nreplicated = true\nsplit_by = \"caller\"\n", "").await;
     let greeting = async || {
         let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
         wait_for("a greeting", stream.read_u8()).await.unwrap()

@@ -105,7 +105,8 @@ async fn stopped_program_causes_a_reset() {
 #[tokio::test]
 async fn connection_is_retried_at_the_running_program() {
     let backend = Backend::raw(|mut stream| async move { stream.write_all(b"up").await.unwrap() }).await;
-    let (_mesh, [_down, _up, web]) = trio([closed_port(), backend.address], "protocol = \"tcp\"\n", "").await;
+    let (_mesh, [_down, _up, web]) =
+        trio([closed_port(), backend.address], "protocol = \"tcp\"\nreplicated = true\n", "").await;
     for _ in 0..10 {
         let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
         assert_eq!(read_rest(&mut stream).await, "up");

@@ -15,6 +15,9 @@ class Restart(HostOperation):
 class ChangeRelease(HostOperation):
     """Downgrades the host to the previous release, or upgrades it again, in the order of the package's scripts."""
 
+    def is_possible(self, model):
+        return super().is_possible(model) and self.result(model).holds_all_copies()
+
     def run(self, shell, model):
         program = "current" if model.hosts[self.host].is_downgraded else "previous"
         shell.run(self.host, f"ln -sfn {program} /run/bin/installed && systemctl restart starling")
@@ -24,6 +27,7 @@ class ChangeRelease(HostOperation):
 
     def apply(self, model):
         model.hosts[self.host].is_downgraded ^= True
+        model.note_redeployment()
 
 
 @dataclass(frozen=True)

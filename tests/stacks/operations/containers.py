@@ -24,6 +24,9 @@ class ComposeUp(Operation):
             for host in ORDERS_HOSTS:
                 programs.wait_until_ready(shell, host, instance)
 
+    def apply(self, model):
+        model.note_redeployment()
+
     def intermediate_models(self, model):
         models = [model.copy() for _ in model.orders()]
         for intermediate, instance in zip(models, model.orders(), strict=True):

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from . import programs
-from .model import DATABASE_HOSTS, HomeState, Instance
+from .model import CLIENTS, DATABASE_HOSTS, HomeState, Instance
 from .operation import HostOperation, SignedOperation, can_sign, flag, one_of, signer
 
 
@@ -57,11 +57,11 @@ class DeclareAnywhere(HomeOperation):
 
 @dataclass(frozen=True)
 class DeleteHome(HomeOperation):
-    """The declared host remains as the first-seen home, which holds only containers."""
+    """The declared host remains as the first-seen home."""
 
     def is_possible(self, model):
         has_document = model.home in (HomeState.DECLARED, HomeState.ANYWHERE)
-        return super().is_possible(model) and has_document and all(map(model.has_engine, model.other_copies))
+        return super().is_possible(model) and has_document and self.result(model).holds_all_copies()
 
     def run(self, shell, model):
         shell.run(self.via, f"starling delete Home default/db {signer(self.key)}")
@@ -107,9 +107,13 @@ class Relocation(HomeOperation):
         if self.restarts_old_copy():
             closed.other_copies.remove(model.database_host)
 
+        # Each host follows the declaration at its own time.
+        both_held = closed.copy()
+        both_held.other_copies |= {self.host, model.database_host}
+
         if self.host in model.other_copies or not model.holds_copy_on(self.host):
-            return [closed]
-        return [StartCopy(self.host).result(model), closed]
+            return [closed, both_held]
+        return [StartCopy(self.host).result(model), closed, both_held]
 
 
 @dataclass(frozen=True)
@@ -178,7 +182,10 @@ class StartCopy(HostOperation):
         return not model.has_lasting_fault() and self.host not in model.database_hosts() and model.holds_copy_on(self.host)
 
     def run(self, shell, model):
-        programs.start_database(shell, model, self.host)
+        if model.has_engine(self.host):
+            programs.start_dependencies(shell, Instance(CLIENTS[self.host], self.host))
+        else:
+            programs.start_database(shell, model, self.host)
 
     def apply(self, model):
         model.other_copies.add(self.host)

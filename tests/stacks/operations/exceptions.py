@@ -2,7 +2,7 @@
 
 from .agents import PowerCut, Reboot
 from .databases import Relocation, RestoreElsewhere, StartCopy
-from .model import HomeState
+from .model import ORDERS_NAMES, HomeState
 from .releases import MissDeployment
 
 
@@ -11,7 +11,7 @@ def is_failed_call(violation):
 
 
 def is_write_to_own_host(violation):
-    return violation.invariant == "data" and violation.call.server == violation.call.host
+    return violation.invariant == "data" and violation.call.service == "db" and violation.call.server == violation.call.host
 
 
 def sibling_calls_copy_outside_first_seen_home(violation):
@@ -38,9 +38,12 @@ def started_copies(period):
 def copy_is_not_captured_yet(violation):
     """Neither a home nor a policy closes its port until then."""
     call = violation.call
-    if violation.invariant not in ("data", "denied") or call.service != "db" or call.server != call.host:
+    if violation.invariant not in ("data", "denied"):
         return False
-    return violation.period.models[0].has_engine(call.host) and call.host in started_copies(violation.period)
+
+    is_beside_copy = violation.invariant == "data" and call.service in ORDERS_NAMES
+    is_to_own_copy = call.service == "db" and call.server == call.host
+    return (is_beside_copy or is_to_own_copy) and violation.period.models[0].has_engine(call.server) and call.server in started_copies(violation.period)
 
 
 def old_host_is_cut_off(violation):

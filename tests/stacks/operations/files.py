@@ -45,6 +45,8 @@ class Restore(HostOperation):
         host = model.hosts[self.host]
         if self.directory == CONFIGURATION_DIRECTORY:
             host.certified_spares = host.backup
+        else:
+            model.note_redeployment()
 
     def intermediate_models(self, model):
         return [model.with_hosts_off(self.host)]
@@ -74,6 +76,9 @@ class DamageFile(HostOperation):
         shell.run(self.host, " && ".join(f"systemctl start {unit}" for unit in reversed(units)))
         if file.endswith("/registered.json"):
             programs.register_again(shell, model, self.host)
+
+    def apply(self, model):
+        model.note_redeployment()
 
     def disrupted_hosts(self, model):
         return {self.host}

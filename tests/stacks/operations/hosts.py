@@ -294,6 +294,7 @@ class Replace(IdentityOperation):
         new = HostState(old.address_number if self.keeps_address else unused_number, spares, spares, old.tokens)
         forget_key(new)
         model.hosts[self.host] = new
+        model.note_redeployment()
 
     def disrupted_hosts(self, model):
         return {self.host}

@@ -5,7 +5,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from .journal import Call
-from .model import BROKEN_VERSION, HOSTS, PARTNER, Model
+from .model import BROKEN_VERSION, HOSTS, ORDERS_NAMES, PARTNER, Model
 
 # Only ends the wait for a mesh that never recovers. A circuit breaker stays open for at most this long.
 SETTLE_SECONDS = 60
@@ -113,6 +113,8 @@ def judge_call(call, period):
             return violation("denied", f"was served by {call.server}, which is revoked")
         if all(model.is_withheld(call.service, call.version, period.unreachable_from(call.host)) for model in models):
             return violation("withheld", f"was served by version {call.version} on {call.server}")
+        if call.service in ORDERS_NAMES and all(call.server in model.hosts_beside_copies() for model in models):
+            return violation("data", f"has reached a container beside the held copy on {call.server}")
         if call.service == "db" and call.server not in period.homes(call):
             return violation("data", f"has reached the other copy on {call.server}")
         # The lasting connection may be older than the container.

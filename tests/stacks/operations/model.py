@@ -1,7 +1,7 @@
 """The state that the successful commands have asked for. No I/O."""
 
 import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 HOSTS = ("a", "b", "c", "d", "e")
@@ -22,6 +22,8 @@ GATEWAYS = ("d", "e")
 PARTNER = "w"
 STOCK = "stock.default-at-west"
 LEDGER = "ledger.default-at-west"
+# In the second profile, `db` speaks HTTP.
+CONTAINER_PROFILES = ("containers", "http-store")
 
 
 class HomeState(Enum):
@@ -74,6 +76,8 @@ class Split:
 
     weights: dict[str, int] = field(default_factory=dict)
     is_finished: bool = False
+    # Demoted versions that may have a new instance, which is not demoted.
+    returned: frozenset[str] = field(default=frozenset(), compare=False)
 
     def with_percentages(self, weights):
         """The result of `starling split` without `--finish`."""
@@ -104,7 +108,7 @@ class Model:
 
     @classmethod
     def initial(cls, profile):
-        database_host = "c" if profile == "containers" else "e"
+        database_host = "c" if profile in CONTAINER_PROFILES else "e"
         hosts = {name: HostState(number) for number, name in enumerate(HOSTS, 1)}
         hosts["a"].is_enroller = hosts["a"].was_enroller = True
 
@@ -121,11 +125,11 @@ class Model:
         return model
 
     def has_engine(self, host):
-        return self.profile == "containers" and host in ORDERS_HOSTS
+        return self.profile in CONTAINER_PROFILES and host in ORDERS_HOSTS
 
     def has_configured_database(self, host):
         """Whether the host has a `[[service]]` for `db`. All other copies are registered, or are containers."""
-        return self.profile != "containers" and host == "e"
+        return self.profile not in CONTAINER_PROFILES and host == "e"
 
     def database_hosts(self):
         return {instance.host for instance in self.instances_of("db")} | self.other_copies
@@ -133,8 +137,29 @@ class Model:
     def holds_copy_on(self, host):
         """Whether the mesh promises to hold a copy on this host, if the home is elsewhere."""
         if self.home in (HomeState.NEVER_DECLARED, HomeState.DELETED):
-            return self.has_engine(host)
+            return not self.hosts[host].is_downgraded or (self.has_engine(host) and self.database_protocol() == "tcp")
         return self.home == HomeState.DECLARED
+
+    def database_protocol(self) -> str:
+        return "http" if self.profile == "http-store" else "tcp"
+
+    def holds_all_copies(self) -> bool:
+        return all(map(self.holds_copy_on, self.other_copies))
+
+    def hosts_beside_copies(self) -> set[str]:
+        """The hosts whose containers get no mesh calls, because they would use a held copy."""
+        return {host for host in self.other_copies if self.has_engine(host) and not self.hosts[host].is_downgraded}
+
+    def note_redeployment(self, version: str | None = None) -> None:
+        """The instances of this version, or else all instances of `orders`, may count as new from now on."""
+        versions = {version} if version else {instance.version for instance in self.orders()}
+        for splits in self.splits, self.previous_splits:
+            for name, split in splits.items():
+                if split.is_finished:
+                    splits[name] = replace(split, returned=split.returned | {new for new in versions if split.weights.get(new) == 0})
+
+    def returned_versions(self) -> frozenset[str]:
+        return self.splits[self.orders_name].returned & self.running_versions()
 
     def hosts_with_refused_client(self):
         """Containers call the database by its Compose name. A declared home refuses that while their host has another copy."""
@@ -163,7 +188,8 @@ class Model:
         return self.orders() if service in ORDERS_NAMES else [instance for instance in self.instances if instance.service == service]
 
     def running(self, service, unreachable=()):
-        return [instance for instance in self.instances_of(service) if self.hosts[instance.host].is_member and instance.host not in unreachable]
+        excluded = {*unreachable, *(self.hosts_beside_copies() if service in ORDERS_NAMES else ())}
+        return [instance for instance in self.instances_of(service) if self.hosts[instance.host].is_member and instance.host not in excluded]
 
     def running_versions(self):
         return {instance.version for instance in self.running(self.orders_name)}
@@ -186,7 +212,11 @@ class Model:
         return {instance.version for instance in self.serving(self.orders_name)}
 
     def is_withheld(self, service, version, unreachable):
-        weights = self.splits.get(service, Split()).weights
+        split = self.splits.get(service, Split())
+        if version in split.returned:
+            return False
+
+        weights = split.weights
         has_other_version = any(weights.get(instance.version) != 0 for instance in self.running(service, unreachable))
         return weights.get(version) == 0 and (has_other_version or not self.has_finished_split(service))
 

@@ -5,7 +5,7 @@ import random
 from dataclasses import asdict, dataclass, fields, replace
 
 from . import administration, agents, clocks, containers, databases, files, hosts, links, releases
-from .model import Model
+from .model import CONTAINER_PROFILES, Model
 
 GROUPS = {
     "releases": releases.OPERATIONS,
@@ -19,7 +19,7 @@ GROUPS = {
     "links": links.OPERATIONS,
 }
 OPERATIONS = {operation.__name__: operation for group in GROUPS.values() for operation in group}
-PROFILES = ("containers", "hosts", "links")
+PROFILES = ("containers", "hosts", "links", "http-store")
 
 OVERLAP_PROBABILITY = 0.3
 # A lasting fault makes many operations impossible, and excuses a failing `starling check`. This ends it after a few steps.
@@ -95,7 +95,7 @@ def draw(rng, kinds, model, busy_hosts=frozenset()):
 def generate(profile, seed, length):
     """Uses only some of the groups, so that rare pairs of operations meet often."""
     rng = random.Random(f"{profile} {seed}")
-    if profile == "containers":
+    if profile in CONTAINER_PROFILES:
         # The clocks stay as they are, because Docker would keep the real time.
         groups = ["containers", "databases"]
         groups += rng.sample([name for name in GROUPS if name not in (*groups, "time", "links")], 2)

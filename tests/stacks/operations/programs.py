@@ -61,8 +61,12 @@ def register(shell, instance):
     shell.run(instance.host, f"starling register {instance.service} --instance {instance.host}-{instance.version} {options}")
 
 
+def database_protocol(shell) -> str:
+    return (shell.testbed.directory / "database-protocol").read_text()
+
+
 def register_database(shell, host):
-    shell.run(host, f"starling register db --address 127.0.0.1:{PORTS['db']} --protocol tcp")
+    shell.run(host, f"starling register db --address 127.0.0.1:{PORTS['db']} --protocol {database_protocol(shell)}")
 
 
 def local_endpoints(shell, host, service):
@@ -94,7 +98,7 @@ def compose(instance):
     return f"docker-compose --project-name default --file /etc/compose/{unit_name(instance)}.json"
 
 
-def compose_up(shell, instance, warm_up=0, binds_early=False):
+def compose_service(shell, instance: Instance, warm_up: int = 0, binds_early: bool = False) -> dict:
     labels = {"starling.enable": "true", "starling.private": "false", "starling.service": instance.service, "starling.port": f"80:{port(instance)}"}
     service = {
         "image": IMAGE,
@@ -109,14 +113,28 @@ def compose_up(shell, instance, warm_up=0, binds_early=False):
     if instance.version:
         labels["starling.version"] = instance.version
     if instance.service == "db":
-        labels.update({"starling.port": str(port(instance)), "starling.protocol": "tcp"})
+        labels.update({"starling.port": str(port(instance)), "starling.protocol": database_protocol(shell)})
+    else:
+        # The shared directory counts as a volume.
+        labels["starling.replicated"] = "true"
+        service["depends_on"] = ["db"]
     if warm_up:
         service["command"] += ["--warm-up", str(warm_up), *["--binds-early"] * binds_early]
         service["healthcheck"] = {"test": f"wget -q -O - http://127.0.0.1:{port(instance)}/", "interval": "3s", "start_period": "1m"}
+    return service
 
-    text = json.dumps({"services": {unit_name(instance): service}})
+
+def compose_up(shell, instance, warm_up=0, binds_early=False):
+    services = {"db": compose_service(shell, Instance("db", instance.host)), unit_name(instance): compose_service(shell, instance, warm_up, binds_early)}
+    text = json.dumps({"services": services})
     shell.run(instance.host, f"echo {shlex.quote(text)} >/etc/compose/{unit_name(instance)}.json")
-    shell.run(instance.host, f"{compose(instance)} up --detach --force-recreate")
+    shell.run(instance.host, f"{compose(instance)} up --detach --force-recreate --no-deps {unit_name(instance)}")
+
+
+def start_dependencies(shell, instance: Instance) -> None:
+    """Omits `--no-deps`, so that `depends_on` starts a database."""
+    host = instance.host
+    shell.run(host, f"{compose(instance)} up --detach {unit_name(instance)} && cp /etc/compose/{unit_name(instance)}.json /etc/compose/db.json")
 
 
 def wait_until_ready(shell, host, instance):
@@ -136,7 +154,7 @@ def add(shell, model, instance):
 
 def remove(shell, model, instance):
     if model.has_engine(instance.host):
-        shell.run(instance.host, f"{compose(instance)} rm --stop --force")
+        shell.run(instance.host, f"{compose(instance)} rm --stop --force {unit_name(instance)}")
     else:
         shell.run(instance.host, f"starling deregister {instance.service} --instance {instance.host}-{instance.version}")
         shell.run(instance.host, f"systemctl stop {unit_name(instance)} && rm /etc/units/{unit_name(instance)}")

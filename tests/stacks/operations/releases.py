@@ -15,11 +15,12 @@ DENIED = 5
 
 
 def orders_hosts_are_members(model):
-    return all(model.hosts[host].is_member for host in ORDERS_HOSTS)
+    return all(model.hosts[host].is_member for host in ORDERS_HOSTS) and not model.hosts_beside_copies()
 
 
 def has_revoked_orders_host(model):
-    return any(model.hosts[host].is_revoked for host in ORDERS_HOSTS)
+    """A held container never becomes ready either."""
+    return any(model.hosts[host].is_revoked for host in ORDERS_HOSTS) or bool(model.hosts_beside_copies())
 
 
 def percentages(weights):
@@ -68,6 +69,7 @@ class Deploy(Operation):
         for host in self.hosts:
             model.instances -= set(model.orders(host))
             model.instances.add(Instance(model.orders_name, host, self.version))
+        model.note_redeployment(self.version)
 
     def intermediate_models(self, model):
         return [replace(self, hosts=self.hosts[0]).result(model)]
@@ -123,7 +125,7 @@ class Finish(SignedOperation):
             if shell.attempt(self.via, command).returncode != DENIED and not shell.is_overlapped:
                 raise Violated("command", f"`{command}` is not refused, although the versions {sorted(dropped)} serve")
             command += f" {percentages(dict.fromkeys(sorted(dropped), 0))}"
-        shell.run(self.via, command)
+        shell.run(self.via, f"{command} {percentages(dict.fromkeys(sorted(model.returned_versions() - {self.version}), 0))}")
 
     def apply(self, model):
         set_split(model, finished_split(model, {self.version: 100}))
@@ -145,7 +147,7 @@ class Canary(SignedOperation):
 
     def is_possible(self, model):
         has_traffic = any(model.must_succeed(host, caller, model.orders_name) for host, caller in CLIENTS.items())
-        serving = model.serving_versions()
+        serving = set() if model.returned_versions() else model.serving_versions()
         return super().is_possible(model) and not has_revoked_orders_host(model) and has_traffic and len(serving) == 1 and self.version not in serving
 
     def first_weights(self, model):
@@ -153,10 +155,11 @@ class Canary(SignedOperation):
         return dict.fromkeys(sorted(model.running_versions()), 0) | {old: 100, self.version: 0}
 
     def needs_first_weights(self, model):
-        """A demoted version gets no requests anyway, so its release starts from the finished split."""
+        """A demoted instance gets no requests anyway, so its release starts from the finished split."""
         (old,) = model.serving_versions()
         weights = model.splits[model.orders_name].weights
-        return not model.has_finished_split(model.orders_name) or weights.get(self.version) != 0 or weights.get(old) == 0
+        is_new = Instance(model.orders_name, self.host, self.version) not in model.instances
+        return is_new or not model.has_finished_split(model.orders_name) or weights.get(self.version) != 0 or weights.get(old) == 0
 
     def run(self, shell, model):
         canary = Instance(model.orders_name, self.host, self.version)
@@ -303,7 +306,7 @@ class Rename(Operation):
     can_overlap = False
 
     def is_possible(self, model):
-        return not model.has_lasting_fault() and bool(self.result(model).serving_versions())
+        return not model.has_lasting_fault() and not model.hosts_beside_copies() and bool(self.result(model).serving_versions())
 
     def run(self, shell, model):
         result = self.result(model)
@@ -321,6 +324,7 @@ class Rename(Operation):
         (model.orders_name,) = set(ORDERS_NAMES) - {model.orders_name}
         old = set(model.orders())
         model.instances = model.instances - old | {replace(instance, service=model.orders_name) for instance in old}
+        model.note_redeployment()
 
 
 OPERATIONS = [Deploy, SetWeights, Finish, Canary, KilledCanary, MissDeployment, MissCanary, Undo, Rename]

@@ -36,7 +36,8 @@ def shares(calls, period):
     hosts = {host for host, caller in CLIENTS.items() if model.has_finished_split(service) and model.must_succeed(host, caller, service)}
     served = {call.version for call in calls if call.host in hosts and call.service == service}
 
-    if hosts and (missing := model.serving_versions() - served):
+    # A new instance of one demoted version takes the calls from the other demoted ones.
+    if hosts and not model.returned_versions() and (missing := model.serving_versions() - served):
         yield Violation("effect", f"the versions {sorted(missing)} of {service} get no calls, although its release has finished", period)
 
 
@@ -52,7 +53,7 @@ def comparisons(testbed, model, host):
         # A circuit breaker stays open until its instance gets a request, which a split or a policy may prevent.
         usable = [endpoint for endpoint in report(testbed, host, f"endpoints {service}") if endpoint["state"] in ("ready", "ejected")]
         found = sorted((endpoint["node"], endpoint["labels"].get("version", "")) for endpoint in usable)
-        expected = sorted((instance.host, instance.version) for instance in model.instances_of(service) if instance.host in model.members())
+        expected = sorted((instance.host, instance.version) for instance in model.running(service))
         yield f"instances of {service}", found, expected
 
     held = {endpoint["node"] for endpoint in report(testbed, host, "endpoints db") if HELD_LABEL in endpoint["labels"]}
@@ -97,7 +98,7 @@ def agents(testbed, period, executor):
 
 
 def checks(testbed, period, executor):
-    """`starling check` must fail on some host if, and only if, a host is revoked, or the database's home refuses a client."""
+    """`starling check` must fail on some host if, and only if, a host is revoked, or a hold withholds calls that no declaration has excluded."""
     (model,) = period.models
     results = executor.map(lambda host: testbed.query(host, "starling check -o json"), model.hosts)
     failed = []
@@ -112,14 +113,16 @@ def checks(testbed, period, executor):
         return
 
     refused = model.hosts_with_refused_client()
+    withholds_calls = bool(model.hosts_beside_copies() or (model.other_copies and model.home != HomeState.DECLARED))
     for host, finding in failed:
-        if not refused or finding["check"] != "databases":
+        if not (refused or withholds_calls) or finding["check"] != "databases":
             yield Violation("check", f"`{finding['check']}` fails on {host}: {finding['found']}", period, failed_check=finding["check"])
 
     # A policy may deny the client before the home does.
     is_only_refused_by_home = any(model.is_allowed(host, CLIENTS[host], "db") for host in refused)
-    if is_only_refused_by_home and all(finding["check"] != "databases" for _, finding in failed):
-        yield Violation("check", "`databases` fails on no host, although the home refuses a client", period)
+    is_reported = any(not state.is_downgraded for state in model.hosts.values())
+    if (is_only_refused_by_home or (withholds_calls and is_reported)) and all(finding["check"] != "databases" for _, finding in failed):
+        yield Violation("check", "`databases` fails on no host, although a hold withholds calls", period)
 
 
 def panics(directory):

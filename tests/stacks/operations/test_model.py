@@ -7,7 +7,7 @@ import pytest
 from testnet import ROOT
 
 from .administration import Apply
-from .agents import ChangeRelease, CutOff, Reboot, Restart
+from .agents import ChangeRelease, ChangeRelease, CutOff, Reboot, Restart
 from .containers import SlowStart
 from .databases import DeclareAnywhere, DeclareHome, DeleteHome, Move, Relocation, RemoveCopy, RestoreElsewhere, StartCopy
 from .exceptions import KNOWN_PROBLEMS, known_problem
@@ -70,7 +70,7 @@ def test_plans_use_every_operation_and_only_possible_ones():
     assert used == set(OPERATIONS)
 
 
-@pytest.mark.parametrize("profile", ["hosts", "containers"])
+@pytest.mark.parametrize("profile", ["hosts", "containers", "http-store"])
 def test_plans_move_the_database_back_and_start_only_copies_that_are_held(profile):
     moves_back = 0
     for seed in range(30):
@@ -235,9 +235,18 @@ def test_denied_container_may_write_only_to_a_sibling_that_is_starting():
 def test_no_operation_pools_two_copies():
     (with_copy,) = after(DECLARE, StartCopy("c")).models
 
-    assert not StartCopy("c").is_possible(Model.initial("hosts"))
-    for operation in (DeclareAnywhere("a", "owner"), DeleteHome("a", "owner")):
-        assert not operation.is_possible(with_copy), operation
+    assert not DeclareAnywhere("a", "owner").is_possible(with_copy)
+
+    # The previous release holds a registered copy only under a declaration.
+    downgrade = ChangeRelease("c")
+    assert not DeleteHome("a", "owner").is_possible(downgrade.result(with_copy))
+    assert not downgrade.is_possible(DeleteHome("a", "owner").result(with_copy))
+    assert not StartCopy("c").is_possible(downgrade.result(Model.initial("hosts")))
+
+
+def test_container_beside_a_held_copy_must_get_no_call():
+    with_copy = after(StartCopy("d"), profile="containers")
+    assert [verdict(replace(SERVED, server=host), with_copy) for host in "cd"] == [None, "data"]
 
 
 def test_every_exception_has_a_heading_in_the_limits():

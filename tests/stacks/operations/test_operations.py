@@ -10,6 +10,7 @@ from testnet import ROOT, run
 from testnet.installing import INSTALL_TIMEOUT
 from testnet.releases import COMMITS, PREVIOUS, REFUSED
 
+from .model import CONTAINER_PROFILES
 from .plan import PROFILES, Plan, generate, shrink
 from .trial import Binaries, Trial
 
@@ -45,7 +46,7 @@ class Runner:
     def start(self, name, plan, is_cancelled):
         self.cancellations.append(is_cancelled)
         directory = self.tmp_path_factory.mktemp(f"{name}-")
-        trial = Trial(plan, directory, self.binaries, engine_path() if plan.profile == "containers" else None)
+        trial = Trial(plan, directory, self.binaries, engine_path() if plan.profile in CONTAINER_PROFILES else None)
         return self.executor.submit(trial.run, is_cancelled)
 
     def shrink(self, failure):

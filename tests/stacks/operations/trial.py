@@ -10,7 +10,7 @@ from . import machines, settling
 from .agents import ChangeRelease
 from .exceptions import known_problem
 from .invariants import SETTLE_SECONDS, Period, Violated, Violation, judge_call, merged_period, repeated_runs
-from .model import HOSTS, Model
+from .model import CONTAINER_PROFILES, HOSTS, Model
 from .plan import GROUPS, Plan, possible_operations
 from .testbed import Refused, Shell, Testbed
 
@@ -61,7 +61,8 @@ class Trial:
     def __init__(self, plan, directory, binaries, engine_path):
         self.plan = plan
         has_fake_clock = any(type(operation) in GROUPS["time"] for operation in plan.operations())
-        self.testbed = Testbed(directory, binaries, engine_path if plan.profile == "containers" else None, has_fake_clock)
+        self.testbed = Testbed(directory, binaries, engine_path if plan.profile in CONTAINER_PROFILES else None, has_fake_clock)
+        (directory / "database-protocol").write_text(Model.initial(plan.profile).database_protocol())
         self.executor = ThreadPoolExecutor(len(HOSTS))
         self.model = Model.initial(plan.profile)
         self.result = Result(directory, replace(plan, steps=()))

@@ -204,7 +204,7 @@ fn has_same_name(ended: &Container, other: &Container) -> bool {
 
 /// Whether the container runs beside the Compose service that its mesh service is named after, as `api-next` does
 /// beside `api`. A test that calls such a name expects that version.
-fn is_second_name(container: &Container, service: &ServiceName, project: &Project) -> bool {
+pub(super) fn is_second_name(container: &Container, service: &ServiceName, project: &Project) -> bool {
     let is_service_name = |name: &String| as_label(name) == service.name();
     !compose_name(container).is_some_and(|name| is_service_name(&name)) && project.names.iter().any(is_service_name)
 }

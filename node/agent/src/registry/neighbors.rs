@@ -1,4 +1,4 @@
-//! Finds the containers that would use a held copy on their host (decision 113). No I/O.
+//! Finds the containers that would use a held copy on their host (decision 97). No I/O.
 //!
 //! A held copy still serves the calls to its Compose name. Requests that reach its callers through the mesh would thus write
 //! to the wrong data, so those callers are held too.
@@ -21,6 +21,8 @@ pub struct Neighborhood {
     /// The Compose services in `depends_on`.
     dependencies: BTreeSet<String>,
     networks: BTreeSet<String>,
+    /// The project calls the service by another Compose name, as it calls `db` and not `db-restore`.
+    pub(crate) is_second_name: bool,
 }
 
 impl Neighborhood {
@@ -32,6 +34,7 @@ impl Neighborhood {
             compose: container.compose_service().map(|(project, name)| (project.to_owned(), name.to_owned())),
             dependencies: container.dependencies().map(str::to_owned).collect(),
             networks: networks.map(|network| network.name.clone()).collect(),
+            is_second_name: false,
         }
     }
 
@@ -79,7 +82,7 @@ impl<'n> Neighbor<'n> {
 
         // A held web container must not take the real database with it.
         let is_database = self.has_storage && self.has_connections && !self.is_public;
-        if is_database || copy.position.depends_on(self.position) {
+        if is_database || copy.position.is_second_name || copy.position.depends_on(self.position) {
             return false;
         }
 
@@ -105,6 +108,7 @@ mod tests {
             compose: Some((project.to_owned(), name.to_owned())),
             dependencies: dependencies.iter().map(|name| (*name).to_owned()).collect(),
             networks: [network.to_owned()].into(),
+            is_second_name: name == "db-restore",
         };
         let service = format!("{name}.{project}").parse().unwrap();
         Case { service, position, is_database: ["db", "cache"].contains(&name) }
@@ -130,6 +134,7 @@ mod tests {
             (container("shop/api", "shop", &[]), container("shop/web", "shop", &["api"]), false),
             (container("shop/api", "shop", &[]), container("shop/wiki", "shop", &[]), true),
             (container("blog/web", "proxy", &[]), container("shop/web", "proxy", &[]), false),
+            (container("shop/web", "shop", &["db"]), container("shop/db-restore", "shop", &[]), false),
             (db(), db(), false),
         ] {
             assert_eq!(neighbor(&caller).may_use(&neighbor(&copy)), expected, "{} {}", caller.service, copy.service);

@@ -63,6 +63,7 @@ struct PortFacts<'f> {
     targets: &'f BTreeSet<SocketAddr>,
     /// The pods' targets in this cluster that a declared home excludes, under any name.
     excluded: &'f BTreeSet<SocketAddr>,
+    cluster: ClusterId,
     standing: Standing,
 }
 
@@ -93,8 +94,17 @@ impl Resolver {
 
             let mut history = PortHistory::updated(before.remove(&address), port, &offered, mesh, now);
             let standing = Standing::of(port, cluster, mesh, history.last_hold());
-            let facts =
-                PortFacts { address, port, mesh, offered, has_unselected_sidecars, targets, excluded, standing };
+            let facts = PortFacts {
+                cluster,
+                address,
+                port,
+                mesh,
+                offered,
+                has_unselected_sidecars,
+                targets,
+                excluded,
+                standing,
+            };
 
             let upstreams = facts.upstreams(&history);
             history.was_refused = upstreams.as_ref().is_some_and(BTreeMap::is_empty);
@@ -190,6 +200,10 @@ impl PortFacts<'_> {
         if let Some(name) = &self.port.import {
             let imported = Upstream::Service(name.clone(), self.address.port());
             return only(if self.has_route() { self.own_service() } else { imported });
+        }
+
+        if let Some(name) = self.second_name_elsewhere() {
+            return only(Upstream::Service(name.clone().into(), self.address.port()));
         }
 
         let mut is_meshed = self.expects_meshed_pods();
@@ -303,6 +317,17 @@ impl PortFacts<'_> {
     /// Whether the backend is held because the declared home of another service excludes its port.
     fn is_other_name_of_excluded(&self, backend: &Backend) -> bool {
         self.standing == Standing::Held && self.excluded.contains(&backend.address.into())
+    }
+
+    /// The Service's second name, if it has no pods and the declared home of that name is elsewhere. While it has pods, a call
+    /// may be meant for them.
+    fn second_name_elsewhere(&self) -> Option<&ServiceName> {
+        let name = self.port.second_name.as_ref()?;
+        let place = Place::Pods { service: self.port.service.clone(), cluster: Some(self.cluster) };
+
+        let is_elsewhere = !self.mesh.homes.get(name)?.contains(&place);
+        let has_own_home = self.mesh.homes.contains_key(&self.port.service);
+        (is_elsewhere && !has_own_home && self.port.backends.is_empty()).then_some(name)
     }
 
     /// Whether the mesh service of the same name may stand for the Service's endpoints.

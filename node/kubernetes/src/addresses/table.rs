@@ -51,6 +51,9 @@ pub(super) struct TablePort {
     /// The Service is annotated to have the same data as the instances elsewhere.
     #[serde(default)]
     pub(super) is_replicated: bool,
+    /// The name in its annotation `also-serves`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) second_name: Option<ServiceName>,
     pub(super) backends: Vec<Backend>,
 }
 
@@ -116,6 +119,7 @@ impl AddressTable {
                 prefers_node: matches!(locality, Locality::ForNode(_)),
                 is_labelled: matches!(mode, Some("enabled" | "sidecar")),
                 is_replicated: metadata.is_replicated(),
+                second_name: service.second_name(),
                 backends: backends(slices, &port.name, locality),
             };
             self.ports.insert(SocketAddrV4::new(ip, port.port), entry);

@@ -214,7 +214,7 @@ mod tests {
             container: None,
             local_callers: false,
             other_names: Vec::new(),
-            all_protocols: true,
+            all_protocols: false,
             held_with: Vec::new(),
         };
         HomeReport {

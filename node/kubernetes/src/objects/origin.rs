@@ -34,6 +34,11 @@ impl Service {
         !self.spec.selector.is_empty() && !self.metadata.is_replicated()
     }
 
+    /// The valid name in its annotation `also-serves`.
+    pub(crate) fn second_name(&self) -> Option<ServiceName> {
+        self.metadata.annotation(ALSO_SERVES)?.parse().ok()
+    }
+
     pub(crate) fn has_second_name(&self) -> bool {
         self.metadata.annotation(ALSO_SERVES).is_some()
     }

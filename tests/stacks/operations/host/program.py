@@ -17,6 +17,7 @@ import uuid
 from pathlib import Path
 
 SHARED = Path("/run/shared")
+IS_HTTP_STORE = (SHARED / "database-protocol").read_text() == "http"
 # Longer than the longest restart and `mesh.outage_grace`. It only ends a call that hangs.
 CALL_TIMEOUT = 90
 CALL_INTERVAL = 0.3
@@ -74,11 +75,22 @@ def request(service, kind):
 
 
 def connect_to_database(name):
+    if IS_HTTP_STORE:
+        return http.client.HTTPConnection(name, 5432, timeout=CALL_TIMEOUT)
     with socket.create_connection((name, 5432), CALL_TIMEOUT) as connection:
         return connection.makefile("rw", buffering=1)
 
 
 def write(connection, call):
+    if IS_HTTP_STORE:
+        connection.request("POST", "/", headers={"Call-Id": call["id"]})
+        response = connection.getresponse()
+        body = response.read().decode()
+        if response.status != 200:
+            raise ConnectionError(f"{response.status} {body}")
+        call["server"] = response.getheader("Served-By")
+        return
+
     connection.write(f"{call['id']}\n")
     connection.flush()
     if not (line := connection.readline()):
@@ -87,7 +99,7 @@ def write(connection, call):
 
 
 def write_once():
-    with recorded_call("db", "write") as call, connect_to_database(options.database) as connection:
+    with recorded_call("db", "write") as call, contextlib.closing(connect_to_database(options.database)) as connection:
         write(connection, call)
 
 
@@ -201,7 +213,7 @@ def main():
     if not options.binds_early:
         is_warm.wait()
 
-    server = Server(("0.0.0.0", options.port), Database if options.service in ("db", "ledger") else Service)
+    server = Server(("0.0.0.0", options.port), Database if options.service in ("db", "ledger") and not IS_HTTP_STORE else Service)
     in_background(server.serve_forever)
     if options.database:
         in_background(send_calls)

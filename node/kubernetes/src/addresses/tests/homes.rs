@@ -189,6 +189,17 @@ fn declared_home_captures_a_service_without_meshed_pods_only_in_a_labelled_names
 }
 
 #[test]
+fn service_without_pods_leads_to_the_declared_home_of_its_second_name() {
+    for (pods, home, is_redirected) in [(&[][..], "n9", true), (&[1], "n9", false), (&[], "shop/orders", false)] {
+        let mut fixture = Fixture::new(pods, &[]);
+        fixture.service["metadata"]["annotations"] = json!({"starling.mesh/also-serves": "db"});
+        fixture.declare("db", home);
+
+        assert_eq!(fixture.upstreams() == Some(vec![service("db")]), is_redirected, "{pods:?} {home}");
+    }
+}
+
+#[test]
 fn import_keeps_its_target_under_a_declared_home() {
     let mut fixture = Fixture::new(&[], &[vm(Protocol::Tcp)]);
     fixture.service["spec"]["selector"].take();
