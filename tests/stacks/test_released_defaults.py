@@ -150,3 +150,43 @@ def test_recent_calls_of_containers_are_listed_until_they_are_permitted(mesh):
         call()
     finally:
         engine.remove_all()
+
+
+def test_upgrade_keeps_the_holds_and_names_the_containers_that_it_withdraws(mesh):
+    a, b = engines = [add_host(mesh, name, Docker, mesh.search_path, ["shop/*", "docs/*", "cache"], mesh.ca_binary) for name in "ab"]
+    labels = {"enable": "true", "private": "false"}
+
+    def states(service):
+        endpoints = json.loads(a.host.attempt("starling", "endpoints", service, "-o", "json").stdout or "[]")
+        return {endpoint["node"]: "held" if "starling.mesh/held" in endpoint["labels"] else endpoint["state"] for endpoint in endpoints}
+
+    try:
+        for engine, state in (a, {"a": "ready"}), (b, {"a": "ready", "b": "held"}):
+            for network in "shop_default", "docs_default":
+                engine.run("network", "create", network)
+            engine.start_service("db.shop", labels | {"protocol": "tcp"}, "shop_default", "--expose=8080", "--volume=db:/data", script=SERVER)
+            engine.start_service("web.shop", labels, "shop_default", "--expose=8080", script=SERVER)
+            engine.start_service("wiki.docs", labels, "docs_default", "--expose=8080", "--volume=wiki:/data", script=SERVER)
+            engine.host.run("starling", "register", "cache", "--address=127.0.0.1:11211", "--protocol=tcp", "--source-address=127.0.0.1")
+            engine.host.start("cache", "nc", "-kl", "127.0.0.1", "11211")
+            until("the first database is the home", lambda state=state: states("db.shop") == state)
+        b.host.wait_for_endpoints("wiki.docs", 2)
+
+        assert hints(a.host) == []
+        report = b.host.attempt(STARLING, "validate", "--restart")
+        assert report.returncode == 1 and "containers of web.shop would get no mesh calls" in report.stderr, report
+        assert all(f"{service} keeps serving from a, b" in report.stderr for service in ("wiki.docs", "cache")), report
+
+        for engine in engines:
+            engine.host.stop("agent")
+            engine.host.stop("connector")
+            engine.host.install_program(STARLING)
+            engine.host.run("starling", "capture", "install")
+            start_connector(engine.host)
+            start_agent(engine.host)
+
+        expected = {"db.shop": "held", "web.shop": "held", "wiki.docs": "ready", "cache": "ready"}
+        until("only the database and its caller are held", lambda: all(states(name) == {"a": "ready", "b": state} for name, state in expected.items()))
+    finally:
+        for engine in engines:
+            engine.remove_all()

@@ -26,7 +26,7 @@ def start_servers(mesh: Mesh) -> None:
         mesh.run(f"""setsid /usr/bin/python3 -B {HERE}/app.py serve >/var/log/app.log 2>&1 &
             starling register echo --address 127.0.0.1:8080 --health /
             starling register echo-grpc --address 127.0.0.1:8081 --protocol grpc
-            starling register echo-tcp --address 127.0.0.1:8082 --protocol tcp""", vm)
+            starling register echo-tcp --address 127.0.0.1:8082 --protocol tcp --label starling.mesh/replicated=true""", vm)
 
     server = app("serve", resources=RESOURCES, readinessProbe={"httpGet": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 5})
     labels = {"app": "echo"}

@@ -86,8 +86,9 @@ async fn new_instance_of_the_previous_version_gets_its_share_until_the_split_is_
 #[tokio::test]
 async fn version_that_is_named_with_weight_0_is_demoted_before_it_has_an_instance() {
     let (mesh, [_one, _two, web]) = fixed_versions("").await;
-    mesh.signed(&web, "split orders v2=100% v3=0% --finish").await.succeeds();
-    mesh.signed(&web, "split orders v2=100% --finish").await.succeeds();
+    for weights in ["v2=100% v3=0%", "v2=100% --finish", "v2=100% --finish"] {
+        mesh.signed(&web, &format!("split orders {weights}")).await.succeeds();
+    }
 
     let _three = deploy(&mesh, "orders-3", "v3").await;
     web.wait_for_endpoints("orders", 3).await;

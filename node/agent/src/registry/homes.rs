@@ -18,9 +18,9 @@ use tokio::time::Instant;
 use super::Registry;
 use super::admission::{Admitted, Entry};
 use super::first_seen::{Epoch, FirstSeen};
-use super::holds::{Candidate, Declarations, Holds, Question, Review, Situation, StoredHomes};
+use super::holds::{Candidate, Declarations, Holds, Question, Situation, StoredHomes};
 use super::migrate;
-use super::neighbors::Neighbor;
+use super::neighbors::{self, Neighbor};
 use crate::home_reports;
 
 const FILE: &str = "databases.json";
@@ -162,51 +162,22 @@ impl SavedHomes {
         }
 
         let hold = |name: &MeshName| review.held.get(name).copied().unwrap_or_default();
-        self.callers = self.callers_of_copies(admitted, &registry.admitted.load(), &candidates, &review);
+        let container = |candidate: &Candidate| {
+            let has_connections =
+                candidate.has_connections || self.shared.0.lock().has_connections(&candidate.name.service);
+            Some((candidate.name.clone(), Neighbor::of(&admitted.entries[&candidate.name].instance, has_connections)?))
+        };
+        let containers: Vec<_> = candidates.iter().filter_map(container).collect();
+
+        let before = registry.admitted.load();
+        let is_serving = |name: &MeshName| before.entries.contains_key(name) && !self.callers.contains_key(name);
+        self.callers = neighbors::callers_of_copies(&containers, &review, is_serving);
         self.held_with = self.callers.clone();
         self.held_with.retain(|name, _| hold(name) < Hold::Service);
 
         let holds = admitted.entries.keys().map(|name| (name.clone(), hold(name))).collect();
         self.questions = review.questions;
         holds
-    }
-
-    /// The containers that may use a held copy, each with the service of that copy. `before` has the instances until now.
-    fn callers_of_copies(
-        &self,
-        admitted: &Admitted,
-        before: &Admitted,
-        candidates: &[Candidate],
-        review: &Review,
-    ) -> BTreeMap<MeshName, ServiceName> {
-        let mut callers = BTreeMap::new();
-        if review.held.is_empty() {
-            return callers;
-        }
-
-        let holds = self.shared.0.lock();
-        let neighbor = |candidate: &Candidate| {
-            let has_connections = candidate.has_connections || holds.has_connections(&candidate.name.service);
-            Some((candidate.name.clone(), Neighbor::of(&admitted.entries[&candidate.name].instance, has_connections)?))
-        };
-        let containers: Vec<_> = candidates.iter().filter_map(neighbor).collect();
-
-        for (copy_name, copy) in &containers {
-            let Some(hold) = review.held.get(copy_name) else { continue };
-            if *hold == Hold::Connections && !copy.has_connections {
-                continue;
-            }
-
-            for (name, _) in containers.iter().filter(|(_, container)| container.may_use(copy)) {
-                // Most new containers with a volume are released at once, so they interrupt no container that serves.
-                let is_serving = before.entries.contains_key(name) && !self.callers.contains_key(name);
-                if !(is_serving && review.preliminary.contains(copy_name)) {
-                    tracing::debug!(instance = %name, copy = %copy_name, "holding a container with the copy that it may use");
-                    callers.entry(name.clone()).or_insert_with(|| copy.service.clone());
-                }
-            }
-        }
-        callers
     }
 
     async fn save(&mut self) {

@@ -3,11 +3,12 @@
 //! A held copy still serves the calls to its Compose name. Requests that reach its callers through the mesh would thus write
 //! to the wrong data, so those callers are held too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_containers::Container;
-use starling_proto::{PUBLIC_LABEL, ServiceName};
+use starling_proto::{Hold, MeshName, PUBLIC_LABEL, ServiceName};
 
+use super::holds::Review;
 use super::instance::Instance;
 
 /// The networks that all containers get by default. They have no DNS names, so sharing one says nothing.
@@ -91,6 +92,32 @@ impl<'n> Neighbor<'n> {
     }
 }
 
+/// The containers that may use a held copy, each with the service of that copy.
+pub(super) fn callers_of_copies(
+    containers: &[(MeshName, Neighbor<'_>)],
+    review: &Review,
+    is_serving: impl Fn(&MeshName) -> bool,
+) -> BTreeMap<MeshName, ServiceName> {
+    let mut callers = BTreeMap::new();
+
+    for (copy_name, copy) in containers {
+        let Some(hold) = review.held.get(copy_name) else { continue };
+        if *hold == Hold::Connections && !copy.has_connections {
+            continue;
+        }
+
+        // Most new containers with a volume are released at once, so they interrupt no container that serves.
+        let is_preliminary = review.preliminary.contains(copy_name);
+        for (name, container) in containers {
+            if container.may_use(copy) && !(is_preliminary && is_serving(name)) {
+                tracing::debug!(instance = %name, copy = %copy_name, "holding a container with the copy that it may use");
+                callers.entry(name.clone()).or_insert_with(|| copy.service.clone());
+            }
+        }
+    }
+    callers
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -117,6 +144,22 @@ mod tests {
     fn neighbor(case: &Case) -> Neighbor<'_> {
         let Case { service, position, is_database } = case;
         Neighbor { service, position, is_public: false, has_storage: *is_database, has_connections: *is_database }
+    }
+
+    #[test]
+    fn preliminary_hold_of_a_copy_withdraws_no_container_that_serves() {
+        let cases = [container("shop/db", "shop", &[]), container("shop/web", "shop", &["db"])];
+        let containers = cases.each_ref().map(|case| (MeshName::from(case.service.clone()), neighbor(case)));
+        let copy = &containers[0].0;
+
+        for (is_preliminary, is_serving, is_held) in [(true, true, false), (true, false, true), (false, true, true)] {
+            let mut review = Review { held: [(copy.clone(), Hold::Service)].into(), ..Review::default() };
+            if is_preliminary {
+                review.preliminary.insert(copy.clone());
+            }
+
+            assert_eq!(callers_of_copies(&containers, &review, |_| is_serving).contains_key(&containers[1].0), is_held);
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 use starling_documents::{Refusal, RefusalKind, Store};
 use starling_manifest::Manifest;
-use starling_proto::version::{has_name, version_name};
+use starling_proto::version::{VersionScope, has_name, version_name};
 use starling_proto::{Finding, clock, joined};
 use starling_routes::{
     DemotionLimit, MAX_BACKENDS, OTHER_VERSIONS_GROUP, OTHER_VERSIONS_KIND, Route, Rule, finished_mark,
@@ -46,8 +46,15 @@ impl<'s> Split<'s> {
     /// is not released yet, or has failed its release.
     fn limit_demotions(&mut self, instances: Option<&Instances>) {
         let previous = self.previous_rule();
-        let demoted = previous.into_iter().flat_map(|rule| rule.demoted_versions(self.service));
-        let whole: Vec<_> = demoted.filter(|scope| scope.until_ms == u64::MAX).map(|scope| scope.name).collect();
+        let deployments: Vec<_> = instances.into_iter().flat_map(|all| all.deployments(self.service)).collect();
+
+        // A banned version that runs is the previous one of a release by hand.
+        let stays_whole = |scope: &VersionScope<'_>| {
+            let is_running = deployments.iter().any(|deployment| scope.contains(*deployment));
+            scope.until_ms == u64::MAX && (self.was_finished() || !is_running)
+        };
+        let unweighted = previous.into_iter().flat_map(|rule| rule.unweighted_versions(self.service));
+        let whole: Vec<_> = unweighted.filter(stays_whole).map(|scope| scope.name).collect();
 
         let prefix = format!("{}-", self.service.name());
         let backends =
@@ -64,7 +71,6 @@ impl<'s> Split<'s> {
         }
 
         // A repeated command changes nothing, unless a demoted version was deployed again. The clock of a host may be ahead.
-        let deployments: Vec<_> = instances.into_iter().flat_map(|all| all.deployments(self.service)).collect();
         let is_current = |rule: &&Rule| {
             let mut labels = deployments.iter().filter(|deployment| !rule.demotes(self.service, **deployment));
             labels.all(|deployment| deployment.label.is_none_or(|label| rule.is_winner(self.service, label)))
