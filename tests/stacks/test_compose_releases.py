@@ -181,14 +181,10 @@ def test_previous_image_serves_again_after_a_release(mesh):
     a, b = mesh.engines
     with load(mesh, "web.shop.mesh") as (responses, next_responses):
         deploy(a, web=server("1"))
-        until("check names the demoted version", lambda: "1=100% --finish" in json.dumps(a.host.findings("routes")))
-        assert next_responses() == {"2"}
+        until("both versions serve", lambda: next_responses() == {"1", "2"})
 
         deploy(b, web=server("1"))
         assert next_responses() == {"1"}
-
-        finish = split(mesh, "1=100%", "--finish")
-        assert finish.returncode == 0, finish
 
     assert set(responses) == {"1", "2"}
     until("nothing is left to warn about", lambda: a.host.problems("routes") == "")

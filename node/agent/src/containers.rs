@@ -372,6 +372,7 @@ impl Containers {
         let project = workload.container.compose_service().and_then(|(name, _)| self.inventory.projects.get(name));
         if let Some((neighborhood, project)) = instance.neighborhood.as_mut().zip(project) {
             neighborhood.is_second_name = releases::is_second_name(&workload.container, &workload.service, project);
+            neighborhood.excluded_dependency = self.exclusions.started_dependency(&workload.container, &self.inventory);
         }
 
         if instance.readiness == Readiness::Ready && self.starting.time_of(key).is_some() {

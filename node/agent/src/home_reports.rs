@@ -34,13 +34,19 @@ pub(crate) fn of_services<'s>(registry: &Registry, names: impl Iterator<Item = &
     let services = registry.discovery().services();
     let declared = registry.discovery().homes();
     let mesh = Mesh::new(&services, &declared);
-    names.filter_map(|service| mesh.report(service, registry.homes.places(service))).collect()
+    let report = |service| {
+        let report = mesh.report(service, registry.homes.places(service))?;
+        Some(HomeReport { deciding: registry.homes.is_deciding(service), ..report })
+    };
+    names.filter_map(report).collect()
 }
 
 /// The description of a hold that keeps calls from an instance. `None` for a service that has only had HTTP requests, and
 /// for an instance whose node is still asking.
 pub(crate) fn effective_hold(report: &HomeReport) -> Option<Finding> {
-    report.hold().filter(|hold| hold.severity != Severity::Note && report.source != HomeSource::None)
+    report
+        .hold()
+        .filter(|hold| hold.severity != Severity::Note && report.source != HomeSource::None && !report.deciding)
 }
 
 /// The text of a hold with its commands.
@@ -109,6 +115,7 @@ impl<'m> Mesh<'m> {
             places: places.into_iter().collect(),
             tcp,
             undeclared_storage: declared.is_none() && tcp && serving.iter().any(has_undeclared_storage),
+            deciding: false,
             held,
             pooled,
         })

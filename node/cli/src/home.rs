@@ -123,6 +123,7 @@ const fn without_home(service: ServiceName) -> HomeReport {
         down: false,
         tcp: false,
         undeclared_storage: false,
+        deciding: false,
         held: Vec::new(),
         pooled: Vec::new(),
     }

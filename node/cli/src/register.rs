@@ -229,7 +229,7 @@ async fn await_decision(global: &Global, service: &ServiceName) {
         let is_undecided = |held: &HeldReport| {
             report.source == HomeSource::None || (report.down && report.places.contains(&held.place))
         };
-        report.service == *service && report.held.iter().any(is_undecided)
+        report.service == *service && (report.deciding || report.held.iter().any(is_undecided))
     };
 
     let started = Instant::now();

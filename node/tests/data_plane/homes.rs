@@ -174,6 +174,22 @@ async fn second_registration_is_held_until_it_is_replicated() {
 }
 
 #[tokio::test]
+async fn registration_reports_no_hold_of_a_home_that_has_ended() {
+    let mesh = TestMesh::new();
+    let [old, new] = ["old", "new"].map(|name| mesh.node(name).may_run("db").start());
+    let register = format!("register db --port 80 --protocol tcp --address {}", Backend::echo("db").await.address);
+    old.starling(&register).await.succeeds();
+    wait_for("the home", async { while !new.starling("home").await.stdout.contains("first seen") {} }).await;
+
+    old.starling("deregister db").await.succeeds();
+    wait_for("its end", async { while old.starling("home").await.stdout.contains("first seen") {} }).await;
+    new.wait_for_endpoints("db", 0).await;
+
+    let registered = new.starling(&register).await.succeeds();
+    assert!(!registered.stderr.contains("held"), "{registered:?}");
+}
+
+#[tokio::test]
 async fn deleted_home_keeps_the_registered_old_copy_held() {
     let mesh = TestMesh::new();
     let web = start_caller(&mesh);

@@ -37,6 +37,9 @@ pub struct HomeReport {
     pub tcp: bool,
     /// Its containers or pods have storage, and neither a declaration, a label nor a strict check says which of them serve.
     pub undeclared_storage: bool,
+    /// This node holds an instance only until other members have said where the service lives.
+    #[serde(default)]
+    pub deciding: bool,
     /// The instances outside the home.
     pub held: Vec<HeldReport>,
     /// The instances that share the service's TCP connections, although they may have different data.
@@ -216,6 +219,7 @@ mod tests {
             down: false,
             tcp: true,
             undeclared_storage: false,
+            deciding: false,
             held: vec![held],
             pooled: Vec::new(),
         }

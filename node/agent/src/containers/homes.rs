@@ -58,6 +58,19 @@ impl Exclusions {
         targets
     }
 
+    /// The excluded service in `depends_on` of `caller` whose Compose name does not lead to its home, because a copy runs or
+    /// is about to. That is known before the copy is an instance.
+    pub(super) fn started_dependency(&self, caller: &Container, inventory: &Inventory) -> Option<ServiceName> {
+        let (project_name, _) = caller.compose_service()?;
+        let mut names = self.names_in(inventory.projects.get(project_name)?).into_iter();
+
+        let is_started = |(name, service): &(String, ServiceName)| {
+            caller.dependencies().any(|dependency| dependency.eq_ignore_ascii_case(name))
+                && !leads_home(name, service, project_name, inventory)
+        };
+        names.find(is_started).map(|(_, service)| service)
+    }
+
     /// The Compose names of a project that lead to a home, and whose lookups the host can hold back without delaying those
     /// of another container.
     pub(super) fn names_to_hold(&self, project_name: &str, inventory: &Inventory) -> BTreeSet<String> {
@@ -211,6 +224,17 @@ mod tests {
         inventory.projects.get_mut("shop").unwrap().launching.insert(db().id);
 
         assert_eq!(target(&home_on("b"), &inventory, "db"), Some(addresses(&[])));
+    }
+
+    #[test]
+    fn dependency_holds_its_caller_as_soon_as_it_is_about_to_run() {
+        let web = container("web", 9, &[("com.docker.compose.depends_on", "db:service_started:false")]);
+        let mut inventory = inventory(&[], &[db()]);
+        assert_eq!(home_on("b").started_dependency(&web, &inventory), None);
+
+        inventory.projects.get_mut("shop").unwrap().launching.insert(db().id);
+        assert_eq!(home_on("b").started_dependency(&web, &inventory), "db.shop".parse().ok());
+        assert_eq!(home_on("a").started_dependency(&web, &inventory), None);
     }
 
     #[test]

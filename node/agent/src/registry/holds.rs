@@ -148,6 +148,12 @@ impl Holds {
         self.serving.iter().any(|(name, is_serving)| !is_serving && !self.asked.contains_key(&name.service))
     }
 
+    /// Whether an instance of this service is held, and no other member has been asked since it appeared.
+    pub(super) fn is_deciding(&self, service: &ServiceName) -> bool {
+        !self.asked.contains_key(service)
+            && self.serving.iter().any(|(name, is_serving)| name.service == *service && !is_serving)
+    }
+
     /// Whether the service is known to get TCP connections that are not HTTP.
     pub(super) fn has_connections(&self, service: &ServiceName) -> bool {
         self.stored.services.get(service).is_some_and(|home| home.has_connections)

@@ -20,7 +20,7 @@ use super::admission::{Admitted, Entry};
 use super::first_seen::{Epoch, FirstSeen};
 use super::holds::{Candidate, Declarations, Holds, Question, Situation, StoredHomes};
 use super::migrate;
-use super::neighbors::{self, Neighbor};
+use super::neighbors::{Callers, Neighbor};
 use crate::home_reports;
 
 const FILE: &str = "databases.json";
@@ -60,6 +60,11 @@ impl SharedHomes {
         Some((home.places(service), home.has_connections))
     }
 
+    /// Whether this node holds an instance of the service only until other members have responded.
+    pub(crate) fn is_deciding(&self, service: &ServiceName) -> bool {
+        self.0.lock().is_deciding(service)
+    }
+
     /// The home in the record of a local instance.
     pub(super) fn record(&self, entry: &Entry, node: &str) -> v1::HomeRecord {
         let holds = self.0.lock();
@@ -85,8 +90,7 @@ pub(super) struct SavedHomes {
     /// The file was lost, so only other members can tell where this node's services live.
     is_lost: bool,
     questions: BTreeMap<ServiceName, Question>,
-    /// The containers that may use a held copy, each with the service of that copy.
-    callers: BTreeMap<MeshName, ServiceName>,
+    callers: Callers,
     /// The part of `callers` that has no other cause for its hold.
     pub(super) held_with: BTreeMap<MeshName, ServiceName>,
 }
@@ -104,7 +108,7 @@ impl SavedHomes {
             declared: Default::default(),
             is_lost,
             questions: BTreeMap::new(),
-            callers: BTreeMap::new(),
+            callers: Callers::default(),
             held_with: BTreeMap::new(),
         }
     }
@@ -114,7 +118,7 @@ impl SavedHomes {
         let holds = self.decide(registry, admitted);
         // Written first, so that no crash loses a decision that has had an effect.
         self.save().await;
-        registry.proxy.inbound.services.set_holds(holds, self.callers.keys().cloned().collect());
+        registry.proxy.inbound.services.set_holds(holds, self.callers.all().map(|(name, _)| name.clone()).collect());
     }
 
     fn decide(&mut self, registry: &Registry, admitted: &Admitted) -> BTreeMap<MeshName, Hold> {
@@ -170,10 +174,9 @@ impl SavedHomes {
         let containers: Vec<_> = candidates.iter().filter_map(container).collect();
 
         let before = registry.admitted.load();
-        let is_serving = |name: &MeshName| before.entries.contains_key(name) && !self.callers.contains_key(name);
-        self.callers = neighbors::callers_of_copies(&containers, &review, is_serving);
-        self.held_with = self.callers.clone();
-        self.held_with.retain(|name, _| hold(name) < Hold::Service);
+        self.callers.update(&containers, &review, |name| before.entries.contains_key(name), Instant::now());
+        let held_with = self.callers.all().filter(|(name, _)| hold(name) < Hold::Service);
+        self.held_with = held_with.map(|(name, copy)| (name.clone(), copy.clone())).collect();
 
         let holds = admitted.entries.keys().map(|name| (name.clone(), hold(name))).collect();
         self.questions = review.questions;

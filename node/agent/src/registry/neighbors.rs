@@ -4,15 +4,20 @@
 //! to the wrong data, so those callers are held too.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use starling_containers::Container;
 use starling_proto::{Hold, MeshName, PUBLIC_LABEL, ServiceName};
+use tokio::time::Instant;
 
 use super::holds::Review;
 use super::instance::Instance;
 
 /// The networks that all containers get by default. They have no DNS names, so sharing one says nothing.
 const DEFAULT_NETWORKS: [&str; 2] = ["bridge", "podman"];
+/// Time for which the callers of a copy stay held after its end, because its name still leads to its address. Longer than the
+/// interval of reviews.
+const RELEASE_DELAY: Duration = Duration::from_secs(4);
 
 /// The position of a container among those of its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,6 +29,8 @@ pub struct Neighborhood {
     networks: BTreeSet<String>,
     /// The project calls the service by another Compose name, as it calls `db` and not `db-restore`.
     pub(crate) is_second_name: bool,
+    /// The service of a container in `depends_on` that a declared home excludes, and that runs or is about to.
+    pub(crate) excluded_dependency: Option<ServiceName>,
 }
 
 impl Neighborhood {
@@ -36,6 +43,7 @@ impl Neighborhood {
             dependencies: container.dependencies().map(str::to_owned).collect(),
             networks: networks.map(|network| network.name.clone()).collect(),
             is_second_name: false,
+            excluded_dependency: None,
         }
     }
 
@@ -92,30 +100,58 @@ impl<'n> Neighbor<'n> {
     }
 }
 
-/// The containers that may use a held copy, each with the service of that copy.
-pub(super) fn callers_of_copies(
-    containers: &[(MeshName, Neighbor<'_>)],
-    review: &Review,
-    is_serving: impl Fn(&MeshName) -> bool,
-) -> BTreeMap<MeshName, ServiceName> {
-    let mut callers = BTreeMap::new();
+/// The containers that are held because they may use a held copy.
+#[derive(Debug, Default)]
+pub(super) struct Callers(BTreeMap<MeshName, Cause>);
 
-    for (copy_name, copy) in containers {
-        let Some(hold) = review.held.get(copy_name) else { continue };
-        if *hold == Hold::Connections && !copy.has_connections {
-            continue;
-        }
+#[derive(Debug)]
+struct Cause {
+    copy: ServiceName,
+    last_seen: Instant,
+}
 
-        // Most new containers with a volume are released at once, so they interrupt no container that serves.
-        let is_preliminary = review.preliminary.contains(copy_name);
+impl Callers {
+    /// Each container with the service of its copy.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&MeshName, &ServiceName)> {
+        self.0.iter().map(|(name, cause)| (name, &cause.copy))
+    }
+
+    /// Follows the holds of a review. `was_offered`: whether a container is older than this review.
+    pub(super) fn update(
+        &mut self,
+        containers: &[(MeshName, Neighbor<'_>)],
+        review: &Review,
+        was_offered: impl Fn(&MeshName) -> bool,
+        now: Instant,
+    ) {
+        let mut before = std::mem::take(&mut self.0);
+        let is_held = |(name, copy): &&(MeshName, Neighbor<'_>)| {
+            review.held.get(name).is_some_and(|hold| *hold > Hold::Connections || copy.has_connections)
+        };
+        let copies: Vec<_> = containers.iter().filter(is_held).collect();
+
         for (name, container) in containers {
-            if container.may_use(copy) && !(is_preliminary && is_serving(name)) {
-                tracing::debug!(instance = %name, copy = %copy_name, "holding a container with the copy that it may use");
-                callers.entry(name.clone()).or_insert_with(|| copy.service.clone());
+            // Most new containers with a volume are released at once, so they interrupt no container that serves.
+            let is_serving = was_offered(name) && !before.contains_key(name);
+            let used = copies.iter().find(|(copy_name, copy)| {
+                container.may_use(copy) && !(is_serving && review.preliminary.contains(copy_name))
+            });
+
+            let copy = used.map(|(_, copy)| copy.service).or(container.position.excluded_dependency.as_ref());
+            let has_just_ended = |cause: &Cause| {
+                now < cause.last_seen + RELEASE_DELAY && containers.iter().all(|(other, _)| other.service != cause.copy)
+            };
+            let cause = match copy {
+                Some(copy) => Some(Cause { copy: copy.clone(), last_seen: now }),
+                None => before.remove(name).filter(has_just_ended),
+            };
+
+            if let Some(cause) = cause {
+                tracing::debug!(instance = %name, copy = %cause.copy, "holding a container with the copy that it may use");
+                self.0.insert(name.clone(), cause);
             }
         }
     }
-    callers
 }
 
 #[cfg(test)]
@@ -136,6 +172,7 @@ mod tests {
             dependencies: dependencies.iter().map(|name| (*name).to_owned()).collect(),
             networks: [network.to_owned()].into(),
             is_second_name: name == "db-restore",
+            excluded_dependency: None,
         };
         let service = format!("{name}.{project}").parse().unwrap();
         Case { service, position, is_database: ["db", "cache"].contains(&name) }
@@ -158,7 +195,28 @@ mod tests {
                 review.preliminary.insert(copy.clone());
             }
 
-            assert_eq!(callers_of_copies(&containers, &review, |_| is_serving).contains_key(&containers[1].0), is_held);
+            let mut callers = Callers::default();
+            callers.update(&containers, &review, |_| is_serving, Instant::now());
+            assert_eq!(callers.all().count() == 1, is_held);
+        }
+    }
+
+    #[test]
+    fn caller_is_released_with_its_copy_at_once_and_after_its_end_a_moment_later() {
+        let cases = [container("shop/db", "shop", &[]), container("shop/web", "shop", &["db"])];
+        let containers = cases.each_ref().map(|case| (MeshName::from(case.service.clone()), neighbor(case)));
+        let held = Review { held: [(containers[0].0.clone(), Hold::Service)].into(), ..Review::default() };
+        let start = Instant::now();
+
+        for (running, delay, is_held) in [
+            (&containers[..], Duration::ZERO, false),
+            (&containers[1..], Duration::ZERO, true),
+            (&containers[1..], RELEASE_DELAY, false),
+        ] {
+            let mut callers = Callers::default();
+            callers.update(&containers, &held, |_| true, start);
+            callers.update(running, &Review::default(), |_| true, start + delay);
+            assert_eq!(callers.all().count() == 1, is_held, "{delay:?}");
         }
     }
 

@@ -224,6 +224,7 @@ mod tests {
             down: false,
             tcp: true,
             undeclared_storage: false,
+            deciding: false,
             held: vec![held],
             pooled: Vec::new(),
         }
