@@ -15,7 +15,7 @@ clusters=(kubernetes:{application,migration,names,services,upgrade,agent,chart,s
 
 # The longest start first, so that none is left to run by itself at the end.
 side_by_side=(compat hosts:parallel)
-side_by_side+=(package:{package,production,connections,containers,databases,docker} upgrade dashboard compare toxiproxy sequences release)
+side_by_side+=(package:{package,production,connections,containers,databases,docker} upgrade dashboard compare toxiproxy sequences release scripts)
 for name in $(names_of stacks tests/stacks/test_*.py) $(names_of chaos examples/chaos/scenarios/*.yaml); do
   [[ " ${alone[*]} " == *" $name "* ]] || side_by_side+=("$name")
 done
@@ -70,6 +70,7 @@ check() {
     mass-failure) named_tests --test=hosts sessions_move_on_when_64_of_72 ;;
     upgrade) tests/compat/upgrade ;;
     dashboard) .ci/dashboard ;;
+    scripts) .ci/pytest .ci/tests ;;
     compat) .ci/pytest tests/compat/test_suites.py ;;
     compare) .ci/pytest tests/compat/comparison --capture=no ;;
     toxiproxy) .ci/pytest tests/compat/test_toxiproxy.py ;;

@@ -53,7 +53,8 @@ def configuration(instance):
     lines = ["[[service]]", f'name = "{instance.service}"', f'address = "127.0.0.1:{port(instance)}"']
     if instance.service in ("db", "ledger"):
         return [*lines, 'protocol = "tcp"']
-    return [*lines, "port = 80", f'user = "{USERS.get(instance.service, SERVING_USER)}"']
+    # Some clients are containers with a volume. The previous release knows this label, but not the key `replicated`.
+    return [*lines, 'labels = { "starling.mesh/replicated" = "true" }', "port = 80", f'user = "{USERS.get(instance.service, SERVING_USER)}"']
 
 
 def register(shell, instance):
