@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use rand::{Rng, RngExt};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use starling_balancing::{Availability, Cluster, Clusters, KeyHash};
+use starling_balancing::{Availability, Cluster, Clusters, Entry, KeyHash};
 use starling_proto::{Endpoint, LinkName, Port, RetryOn, RouteSettings, ServiceName};
 
 pub(crate) use self::counts::Counters;
@@ -794,7 +794,11 @@ impl Backend {
     /// Endpoints of the backend if it can take a request now, and whether that is a probe.
     #[inline]
     fn serving(&self, options: &ChoiceOptions<'_>) -> Option<(Arc<Cluster>, bool)> {
-        self.serving_at(self.cluster(options.parent_cluster, options.clusters, options.now), options)
+        // A container before its first passed check is healthy only so that it can be the last resort. Its tier is quicker to test than its label.
+        let is_checked = |entry: &Entry| entry.endpoint().tier == 0 || !entry.endpoint().is_unchecked();
+
+        let cluster = self.cluster(options.parent_cluster, options.clusters, options.now);
+        self.serving_at(cluster.filter(|cluster| cluster.entries().iter().any(is_checked)), options)
     }
 
     /// Like [`Self::serving`], for a backend that stands for these endpoints.

@@ -344,3 +344,18 @@ fn split_supersedes_a_version_that_it_has_retired_or_that_has_a_weighted_rival()
     let orders = mesh.clusters.cluster(&service("orders")).unwrap();
     assert!(!split(&[1], &[]).rules[0].supersedes(deployment(Some("v2")), orders, mesh.now));
 }
+
+#[test]
+fn version_whose_containers_have_not_passed_their_check_is_the_last_resort() {
+    let labels = [("version", "v1"), (starling_proto::UNCHECKED_LABEL, "true")].into_iter().collect();
+    let unchecked = Endpoint { tier: 1, labels, ..instance(1, "v1") };
+    let route = split(&[99, 1], &[]);
+
+    for (endpoints, expected) in [(vec![unchecked.clone(), instance(2, "v2")], "v2"), (vec![unchecked], "v1")] {
+        let mut mesh = Mesh::new(&[]);
+        mesh.set_endpoints(endpoints);
+        for _ in 0..20 {
+            assert_eq!(versions_of(&mesh.try_choose(&route, |_| {}).unwrap()), [expected]);
+        }
+    }
+}
