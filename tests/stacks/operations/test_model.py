@@ -7,7 +7,7 @@ import pytest
 from testnet import ROOT
 
 from .administration import Apply
-from .agents import ChangeRelease, ChangeRelease, CutOff, Reboot, Restart
+from .agents import ChangeRelease, CutOff, Reboot, Restart
 from .containers import SlowStart
 from .databases import DeclareAnywhere, DeclareHome, DeleteHome, Move, Relocation, RemoveCopy, RestoreElsewhere, StartCopy
 from .exceptions import KNOWN_PROBLEMS, known_problem

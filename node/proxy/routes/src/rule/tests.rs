@@ -92,11 +92,11 @@ fn count(chosen: &[usize], index: usize) -> usize {
     chosen.iter().filter(|chosen_index| **chosen_index == index).count()
 }
 
-/// Nodes of all versions must agree on these.
 fn deployment(label: Option<&str>) -> Deployment<'_> {
     Deployment { label, time_ms: 0 }
 }
 
+/// Nodes of all versions must agree on these.
 #[test]
 fn sticky_choice_is_that_of_the_specified_hash() {
     let mesh = Mesh::new(&["v1", "v2"]);
