@@ -95,7 +95,6 @@ impl Resolver {
             let mut history = PortHistory::updated(before.remove(&address), port, &offered, mesh, now);
             let standing = Standing::of(port, cluster, mesh, history.last_hold());
             let facts = PortFacts {
-                cluster,
                 address,
                 port,
                 mesh,
@@ -103,6 +102,7 @@ impl Resolver {
                 has_unselected_sidecars,
                 targets,
                 excluded,
+                cluster,
                 standing,
             };
 
