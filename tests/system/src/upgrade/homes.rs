@@ -165,7 +165,9 @@ pub(super) fn check(upgrade: &Upgrade<'_>) {
         wait_until(CONVERGENCE_TIMEOUT, &format!("node-{caller} lists the home and the held newcomer"), || {
             let endpoints = upgrade.mesh.json(caller, &["endpoints", GUARDED.service]);
             let is_listed_correctly = |endpoint: &serde_json::Value| {
-                let is_held = endpoint["labels"]["starling.mesh/held"] == "true";
+                // After a rollback, the previous release holds it only for connections.
+                let labels = ["starling.mesh/held", "starling.mesh/held-tcp"];
+                let is_held = labels.iter().any(|label| endpoint["labels"][label] == "true");
                 if endpoint["node"] == newcomer { is_held } else { !is_held && endpoint["state"] == "ready" }
             };
             endpoints.as_array().is_some_and(|all| all.len() == 2 && all.iter().all(is_listed_correctly))
